@@ -2,7 +2,7 @@
 # Profiles the CPU time of Holdfast's nodes under the `bench` workloads. Writes one flame graph per workload to
 # DIRECTORY/*.svg, and each component's share of the time to DIRECTORY/shares.md.
 # Usage: scripts/flames.sh HOLDFAST BENCH DIRECTORY [arguments for bench, such as --load put --clients 256]
-#   ONLY=lasting   the parts of bench to run (default: throughput,restart,failover)
+#   ONLY=keys      the parts of bench to run (default: throughput,restart,failover)
 # Needs perf and inferno (`cargo install inferno`).
 set -euo pipefail
 

@@ -143,15 +143,12 @@ pub struct LoadResult {
     pub errors: u64,
     /// Total successful requests, including those of the warm-up.
     pub responses: u64,
-    /// Total events that all watchers received before the load ended.
-    pub events: u64,
 }
 
 struct Recorder {
     latency_us: Histogram<u64>,
     errors: u64,
     responses: u64,
-    events: u64,
     counts_from: Instant,
     ends: Instant,
 }
@@ -164,7 +161,6 @@ impl Recorder {
             latency_us: histogram()?,
             errors: 0,
             responses: 0,
-            events: 0,
             counts_from,
             ends: counts_from + NEVER,
         })))
@@ -179,7 +175,6 @@ impl Recorder {
             p99_ms: ms(0.99),
             errors: self.errors,
             responses: self.responses,
-            events: self.events,
         }
     }
 
@@ -301,8 +296,8 @@ pub async fn run_during<T>(
     let watches = watch(endpoints, load.watchers).await?;
     let recorder = Recorder::new()?;
     let start = Instant::now();
-    let count = |changes| AbortOnDropHandle::new(local.spawn_local(count_events(changes, recorder.clone())));
-    let watches: Vec<_> = watches.into_iter().map(count).collect();
+    let receive = |changes| AbortOnDropHandle::new(local.spawn_local(receive_events(changes)));
+    let watches: Vec<_> = watches.into_iter().map(receive).collect();
     for number in 0..load.clients {
         let connection = &connections[number % connections.len()];
         let client = Client {
@@ -356,10 +351,8 @@ async fn watch(endpoints: &[String], watchers: usize) -> anyhow::Result<Vec<Watc
     Ok(watches)
 }
 
-async fn count_events(mut changes: WatchStream, recorder: Rc<RefCell<Recorder>>) {
-    while let Ok(Some(events)) = changes.message().await {
-        recorder.borrow_mut().events += events.timestamps.len() as u64;
-    }
+async fn receive_events(mut changes: WatchStream) {
+    while let Ok(Some(_)) = changes.message().await {}
 }
 
 /// One client of a load.

@@ -1,5 +1,5 @@
 //! Benchmarks of Holdfast against etcd. Both run as real processes on this machine and are measured through
-//! their client ports. Results are written as Markdown tables and as JSON.
+//! their client ports. Results are printed and stored as JSON, from which `page` fills in the manual's tables.
 //!
 //! A missed target is reported but is not an error. The exit status is non-zero only if a measurement fails.
 #![allow(
@@ -14,7 +14,7 @@ mod events;
 mod kv;
 mod load;
 mod measure;
-mod plot;
+mod page;
 mod ports;
 mod process;
 mod profile;
@@ -58,8 +58,8 @@ pub struct Options {
     /// The Holdfast binary to measure.
     #[arg(long)]
     holdfast: PathBuf,
-    /// An etcd binary to compare with; repeatable. `throughput`, `listing` and `lasting` report the best one,
-    /// other parts use the first.
+    /// An etcd binary to compare with; repeatable. `throughput` and `listing` report the best one, other parts
+    /// use the first.
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: Vec<PathBuf>,
     /// Another Holdfast binary to run in alternation in `throughput`; repeatable. Its results are only
@@ -75,13 +75,9 @@ pub struct Options {
     /// For `entities`, a Python interpreter with Ray, Temporal's SDK and Holdfast's client.
     #[arg(long, default_value = "python3", value_name = "PROGRAM")]
     python: PathBuf,
-    /// Markdown page to update. Each table replaces the section with the same title. Tables are always
-    /// printed too.
+    /// Markdown page whose tables to update. All results are stored beside it, with the extension .json.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// JSON file to update (default: the --out path with the extension .json).
-    #[arg(long)]
-    json: Option<PathBuf>,
     /// Directory for the clusters' data. The fsync latency of its disk affects the results.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
@@ -94,11 +90,12 @@ pub struct Options {
     /// Number of keys in the restart, restore and sustained-write benchmarks.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
-    /// Duration of the sustained-write benchmark (`lasting`).
-    #[arg(long, default_value_t = 60)]
+    /// Duration of `amplification`. The default overwrites more keys than there are, so that every level is
+    /// compacted. It takes about an hour to see whether memory use keeps growing.
+    #[arg(long, default_value_t = 8)]
     minutes: u64,
-    /// Puts per second in the sustained-write benchmark.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Puts per second in `amplification`.
+    #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Number of shards of the large service in `shards`, `fleet` and `console`.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
@@ -115,9 +112,12 @@ pub struct Options {
     /// Run only these parts, in this order. The default is the headline parts.
     #[arg(long, value_enum, value_delimiter = ',', default_values = HEADLINE_PARTS)]
     only: Vec<Part>,
-    /// Run all parts, which takes about three hours.
+    /// Run all parts, which takes about two hours.
     #[arg(long, conflicts_with = "only")]
     all: bool,
+    /// Measure nothing, and update the page from the stored results. Use this after adding a row to it.
+    #[arg(long, requires = "out", conflicts_with_all = ["only", "all"])]
+    stored: bool,
     /// In `throughput`, run only the loads with this operation; repeatable.
     #[arg(long, value_enum)]
     load: Vec<load::Operation>,
@@ -139,8 +139,6 @@ enum Part {
     Throughput,
     /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
     Security,
-    /// Scaling of puts and gets with clients, watchers and nodes.
-    Curves,
     /// Scaling of puts and gets with the size of values.
     Values,
     /// Scaling of puts and gets with the number of partitions.
@@ -151,17 +149,15 @@ enum Part {
     Listing,
     /// CPU and memory use of an idle cluster.
     Idle,
-    /// Bytes written to disk per byte put, compared with etcd.
+    /// Bytes written to disk and memory use under sustained writes, compared with etcd.
     Amplification,
-    /// Write amplification and memory use under an hour of sustained writes.
-    Lasting,
     /// Time to serve again after kill -9, with many keys.
     Restart,
     /// Write outage when a leader's node is killed, frozen or stopped gracefully.
     Failover,
     /// A thousand watchers of one range.
     Watchers,
-    /// Goodput at three times the peak put rate.
+    /// Goodput above the peak put rate.
     Overload,
     /// Snapshot and restore speed, snapshot size, and impact on clients.
     Snapshots,
@@ -171,16 +167,12 @@ enum Part {
     SnapshotsLarge,
     /// Impact on clients of building a 1 GB replica.
     Replica,
-    /// Adaptive snapshot concurrency under varying client load.
-    Permits,
     /// Reconciliation of a thousand services when a controller dies, and time from `apply` to ready.
     Services,
     /// Latency of endpoint updates with up to 100,000 subscribers.
     Endpoints,
     /// Requests through the load balancer, and through nginx.
     Balancer,
-    /// Memory and disk use of controllers over 300,000 service changes.
-    Changes,
     /// Failover and throughput of Redis and PostgreSQL, compared with Sentinel, Patroni and HAProxy. Needs root.
     Stateful,
     /// Failover in a service of --shards shards, compared with one shard.
@@ -228,44 +220,57 @@ async fn run(options: &Options) -> anyhow::Result<()> {
     if options.ray_only {
         return python::print_ray_rates(options).await;
     }
-    let report = report::Report::new(options)?;
-    let parts = if options.all {
+    let parts: &[Part] = if options.stored {
+        &[]
+    } else if options.all {
         Part::value_variants()
     } else {
         &options.only
     };
     let mut failed = Vec::new();
     for part in parts {
+        let run = report::Run::describe(options)?;
         let started = Instant::now();
         let measured = part.measure(options).await;
         progress(format!("{part:?} took {} s", started.elapsed().as_secs()));
         match measured {
-            Ok(sections) => sections
-                .iter()
-                .try_for_each(|section| report.write(section, options))?,
+            Ok(section) => {
+                println!("{}", section.markdown());
+                if let Some(out) = &options.out {
+                    let part = part.name();
+                    page::store(out, page::PartResult { part, section, run })?;
+                }
+            }
             Err(error) => {
                 progress(format!("{part:?}: {error:#}"));
                 failed.push(part);
             }
         }
     }
+    if let Some(out) = &options.out {
+        page::update(out)?;
+    }
     anyhow::ensure!(failed.is_empty(), "failed parts: {failed:?}");
     Ok(())
 }
 
 impl Part {
-    async fn measure(self, options: &Options) -> anyhow::Result<Vec<report::Section>> {
-        let section = match self {
+    /// The name that `--only` accepts.
+    fn name(self) -> String {
+        let value = self.to_possible_value().expect("no part is hidden");
+        value.get_name().to_owned()
+    }
+
+    async fn measure(self, options: &Options) -> anyhow::Result<report::Section> {
+        match self {
             Part::Throughput => measure::throughput::run(options).await,
             Part::Security => measure::security::run(options).await,
-            Part::Curves => return measure::curves::run(options).await,
             Part::Values => measure::curves::value_curve(options).await,
             Part::Partitions => measure::curves::partition_curve(options).await,
             Part::Keys => measure::curves::key_curve(options).await,
             Part::Listing => measure::listing::run(options).await,
             Part::Idle => measure::idle::run(options).await,
-            Part::Amplification => measure::sustained::amplification(options).await,
-            Part::Lasting => measure::sustained::run(options).await,
+            Part::Amplification => measure::sustained::run(options).await,
             Part::Restart => measure::restart::run(options).await,
             Part::Failover => measure::failover::run(options).await,
             Part::Watchers => measure::watchers::run(options).await,
@@ -274,18 +279,15 @@ impl Part {
             Part::SnapshotsFar => measure::snapshots::permits::small(options).await,
             Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
             Part::Replica => measure::snapshots::replica::run(options).await,
-            Part::Permits => measure::snapshots::adaptive::run(options).await,
             Part::Services => measure::services::run(options).await,
             Part::Endpoints => measure::services::endpoints::run(options).await,
             Part::Balancer => measure::services::balancer::run(options).await,
-            Part::Changes => measure::services::changes::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Shards => measure::services::shards::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
             Part::Entities => measure::entities::run(options).await,
             Part::Console => measure::console::run(options).await,
-        };
-        Ok(vec![section?])
+        }
     }
 }
 

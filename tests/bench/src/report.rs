@@ -1,19 +1,16 @@
-//! Writes results as Markdown tables and as JSON.
+//! The results of a benchmark, their targets, and their form as rows of a Markdown table.
 
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Context;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Options;
 use crate::measure::{largest, median};
-use crate::plot::Plot;
 
 /// The target that a result is compared with.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
     /// No target.
@@ -29,55 +26,86 @@ pub enum Target {
 }
 
 /// One row of a table.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Row {
-    /// What was measured.
+    /// What was measured. The manual's page refers to the row by this label.
     pub measure: String,
     /// Its unit.
-    pub unit: &'static str,
+    pub unit: String,
     /// Holdfast's result.
+    #[serde(deserialize_with = "null_as_nan")]
     pub holdfast: f64,
     /// etcd's result, if it was measured.
     pub etcd: Option<f64>,
     /// The target for Holdfast's result.
     pub target: Target,
     /// If the results are medians, the range over the rounds: first for Holdfast, then for etcd.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spread: Vec<Spread>,
 }
 
 /// The lowest and the highest of several measurements.
 pub type Spread = (f64, f64);
 
-/// One table.
-#[derive(Debug, Clone, Serialize)]
+/// The results of one part.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Section {
-    /// The heading, which also identifies the section to replace in the page and in the JSON file.
+    /// The heading.
     pub title: String,
     /// The method and the command.
     pub note: String,
     /// The rows.
     pub rows: Vec<Row>,
-    /// A chart shown below the table.
-    pub plot: Option<Plot>,
 }
 
-/// Metadata of a benchmark run: date, machine and versions.
-#[derive(Debug, Clone, Serialize)]
-pub struct Report {
-    date: String,
-    machine: String,
-    holdfast: String,
-    etcd: String,
-    rounds: usize,
+/// When, where and on which versions a part was measured.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Run {
+    /// The start, in UTC.
+    pub date: String,
+    /// The CPUs, memory and operating system.
+    pub machine: String,
+    /// Holdfast's version and commit.
+    pub holdfast: String,
+    /// The versions of etcd.
+    pub etcd: String,
+    /// Rounds per load.
+    pub rounds: usize,
 }
 
-impl Report {
-    /// Collects the metadata for a run that starts now.
-    pub fn new(options: &Options) -> anyhow::Result<Report> {
+/// The columns of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Columns {
+    /// Holdfast's result and its target.
+    Holdfast,
+    /// Also etcd's result, and the ratio of the two.
+    WithEtcd,
+}
+
+impl Columns {
+    /// The first line of such a table.
+    pub fn header(self) -> &'static str {
+        match self {
+            Columns::Holdfast => "| | Holdfast | Target |",
+            Columns::WithEtcd => "| | Holdfast | etcd | Ratio | Target |",
+        }
+    }
+
+    /// The second line of such a table.
+    pub fn alignment(self) -> &'static str {
+        match self {
+            Columns::Holdfast => "|---|---:|---|",
+            Columns::WithEtcd => "|---|---:|---:|---:|---|",
+        }
+    }
+}
+
+impl Run {
+    /// Describes a run that starts now.
+    pub fn describe(options: &Options) -> anyhow::Result<Run> {
         let version = |program: &PathBuf| first_line(Command::new(program).arg("--version"));
         let etcds: anyhow::Result<Vec<_>> = options.etcd.iter().map(version).collect();
-        Ok(Report {
+        Ok(Run {
             date: first_line(Command::new("date").args(["-u", "+%Y-%m-%d %H:%M UTC"]))?,
             machine: machine()?,
             holdfast: version(&options.holdfast)?,
@@ -85,89 +113,36 @@ impl Report {
             rounds: options.rounds,
         })
     }
+}
 
-    /// Prints a table and writes it to the output files, replacing only the section with the same title. A
-    /// partial or aborted run therefore keeps all other results.
-    pub fn write(&self, section: &Section, options: &Options) -> anyhow::Result<()> {
-        let text = self.markdown(section);
-        println!("{text}");
-        if let Some(out) = &options.out {
-            if let Some(plot) = &section.plot {
-                rewrite(&out.with_file_name(plot.file), "", |_| plot.svg())?;
-            }
-            rewrite(out, "# Benchmarks\n", |page| {
-                Ok(replace(page, &section.title, &text))
-            })?;
-        }
-        let default_path = || options.out.as_ref().map(|out| out.with_extension("json"));
-        let Some(json) = options.json.clone().or_else(default_path) else {
-            return Ok(());
-        };
-        rewrite(&json, "[]", |contents| {
-            let mut all: Vec<Value> = serde_json::from_str(contents)?;
-            let mut new = json!(section);
-            new["run"] = json!(self);
-            match all.iter_mut().find(|old| old["title"] == new["title"]) {
-                Some(old) => *old = new,
-                None => all.push(new),
-            }
-            Ok(serde_json::to_string_pretty(&all)? + "\n")
-        })
-    }
-
-    fn markdown(&self, section: &Section) -> String {
-        let mut text = format!("\n## {}\n\n{}\n\n", section.title, section.note);
-        let etcd = section.rows.iter().any(|row| row.etcd.is_some());
-        text.push_str(if etcd {
-            "| | Holdfast | etcd | ratio | target | met |\n|---|---:|---:|---:|---|---|\n"
+impl Section {
+    /// The heading, the method and a table of all rows.
+    pub fn markdown(&self) -> String {
+        let columns = if self.rows.iter().any(|row| row.etcd.is_some()) {
+            Columns::WithEtcd
         } else {
-            "| | Holdfast | target | met |\n|---|---:|---|---|\n"
-        });
-        text.extend(section.rows.iter().map(|row| row.markdown(etcd)));
-        let _ = write!(
-            text,
-            "\nMeasured {} on {}; rounds: {}; {}",
-            self.date, self.machine, self.rounds, self.holdfast
-        );
-        if etcd {
-            let _ = write!(text, "; {}", self.etcd);
-        }
-        text.push_str(".\n");
-        if let Some(plot) = &section.plot {
-            let _ = writeln!(text, "\n![{}]({})", plot.title, plot.file);
-        }
-        text
+            Columns::Holdfast
+        };
+        let mut lines = vec![
+            format!("## {}\n\n{}\n", self.title, self.note),
+            columns.header().to_owned(),
+            columns.alignment().to_owned(),
+        ];
+        lines.extend(self.rows.iter().map(|row| row.markdown(columns)));
+        lines.join("\n") + "\n"
     }
 }
 
-/// Replaces the section with this title, or adds `section` after the other results if there is none.
-fn replace(page: &str, title: &str, section: &str) -> String {
-    let end = page.find("\n## Interpreting the results\n").unwrap_or(page.len());
-    let found = page.split_once(&format!("\n## {title}\n"));
-    let (before, rest) = found.unwrap_or(page.split_at(end));
-    let after = rest.find("\n## ").map_or("", |next| &rest[next..]);
-    [before, section, after].concat()
-}
-
-/// Applies `change` to a file's contents. A missing file is read as `empty`.
-fn rewrite(
-    path: &Path,
-    empty: &str,
-    change: impl FnOnce(&str) -> anyhow::Result<String>,
-) -> anyhow::Result<()> {
-    let contents = match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => empty.to_owned(),
-        read => read.with_context(|| format!("read {}", path.display()))?,
-    };
-    let changed = change(&contents).with_context(|| format!("update {}", path.display()))?;
-    std::fs::write(path, changed).with_context(|| format!("write {}", path.display()))
+/// JSON has no NaN, so a result without samples is stored as `null`.
+fn null_as_nan<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
+    Ok(Option::<f64>::deserialize(deserializer)?.unwrap_or(f64::NAN))
 }
 
 /// Builds a row with only Holdfast's result.
 pub fn row(measure: &str, unit: &'static str, holdfast: f64, target: Target) -> Row {
     Row {
         measure: measure.to_string(),
-        unit,
+        unit: unit.to_owned(),
         holdfast,
         etcd: None,
         target,
@@ -191,53 +166,58 @@ impl Row {
         self.etcd.map(|etcd| self.holdfast / etcd)
     }
 
-    /// Whether the target is met, or `None` if there is no target.
-    fn meets_target(&self) -> Option<bool> {
-        match self.target {
-            Target::None => None,
-            Target::AtMost(bound) => Some(self.holdfast <= bound),
-            Target::AtLeast(bound) => Some(self.holdfast >= bound),
-            Target::RatioAtLeast(bound) => self.ratio().map(|ratio| ratio >= bound),
-            Target::RatioAtMost(bound) => self.ratio().map(|ratio| ratio <= bound),
-        }
+    /// Whether there is a target that the result does not reach.
+    pub fn misses_target(&self) -> bool {
+        let is_met = match self.target {
+            Target::None => true,
+            Target::AtMost(bound) => self.holdfast <= bound,
+            Target::AtLeast(bound) => self.holdfast >= bound,
+            Target::RatioAtLeast(bound) => self.ratio().is_some_and(|ratio| ratio >= bound),
+            Target::RatioAtMost(bound) => self.ratio().is_some_and(|ratio| ratio <= bound),
+        };
+        !is_met
     }
 
-    fn markdown(&self, etcd: bool) -> String {
-        let unit = if self.unit.is_empty() || self.unit.starts_with('/') {
-            self.unit.to_string()
-        } else {
-            format!(" {}", self.unit)
-        };
-        let shown = |value: f64| format!("{}{unit}", number(value));
-        let target = match self.target {
-            Target::None => String::new(),
-            Target::AtMost(bound) => format!("at most {}", shown(bound)),
-            Target::AtLeast(bound) => format!("at least {}", shown(bound)),
-            Target::RatioAtLeast(bound) => format!("at least {bound} x"),
-            Target::RatioAtMost(bound) => format!("at most {bound} x"),
-        };
-        let met = match self.meets_target() {
-            None => "",
-            Some(true) => "yes",
-            Some(false) => "**no**",
-        };
-        let spread = |value: f64, system: usize| match self.spread.get(system) {
-            Some((low, high)) => format!("{} ({} to {})", shown(value), number(*low), number(*high)),
-            None => shown(value),
-        };
-        let ours = spread(self.holdfast, 0);
-        if !etcd {
-            return format!("| {} | {ours} | {target} | {met} |\n", self.measure);
+    /// The row as a line of a table.
+    pub fn markdown(&self, columns: Columns) -> String {
+        let mut cells = vec![self.measure.clone(), self.with_spread(self.holdfast, 0)];
+        if columns == Columns::WithEtcd {
+            cells.push(
+                self.etcd
+                    .map(|etcd| self.with_spread(etcd, 1))
+                    .unwrap_or_default(),
+            );
+            cells.push(
+                self.ratio()
+                    .map(|ratio| format!("{ratio:.2}"))
+                    .unwrap_or_default(),
+            );
         }
-        let theirs = self.etcd.map(|etcd| spread(etcd, 1)).unwrap_or_default();
-        let ratio = self
-            .ratio()
-            .map(|ratio| format!("{ratio:.2}"))
-            .unwrap_or_default();
-        format!(
-            "| {} | {ours} | {theirs} | {ratio} | {target} | {met} |\n",
-            self.measure
-        )
+        let mut target = match self.target {
+            Target::None => String::new(),
+            Target::AtMost(bound) => format!("≤{bound}"),
+            Target::AtLeast(bound) => format!("≥{bound}"),
+            Target::RatioAtLeast(bound) => format!("≥{bound}×"),
+            Target::RatioAtMost(bound) => format!("≤{bound}×"),
+        };
+        if self.misses_target() {
+            target.push_str(" **missed**");
+        }
+        cells.push(target);
+        format!("| {} |", cells.join(" | "))
+    }
+
+    /// A value with its unit and, if there were several rounds, the range of this system's rounds.
+    fn with_spread(&self, value: f64, system: usize) -> String {
+        let unit = match self.unit.as_str() {
+            "x" => "×".to_owned(),
+            unit if unit.starts_with(char::is_alphabetic) => format!(" {unit}"),
+            unit => unit.to_owned(),
+        };
+        match self.spread.get(system) {
+            Some((low, high)) => format!("{}{unit} ({}–{})", number(value), number(*low), number(*high)),
+            None => format!("{}{unit}", number(value)),
+        }
     }
 }
 
@@ -286,67 +266,47 @@ fn first_line(command: &mut Command) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of table rendering and section replacement.
+    //! Tests of table rendering.
     use super::*;
-
-    fn check(holdfast: f64, etcd: Option<f64>, target: Target, met: Option<bool>, shown: &str) {
-        let row = Row {
-            etcd,
-            ..row("m", "ms", holdfast, target)
-        };
-        assert_eq!(row.meets_target(), met);
-        assert_eq!(row.markdown(etcd.is_some()), shown);
-    }
 
     #[test]
     fn medians_show_their_range() {
         let both = medians("m", "ms", &[9.0, 1.0, 2.0], &[3.0, 5.0], Target::None);
         assert_eq!(
-            both.markdown(true),
-            "| m | 2 ms (1 to 9) | 4 ms (3 to 5) | 0.50 |  |  |\n"
+            both.markdown(Columns::WithEtcd),
+            "| m | 2 ms (1–9) | 4 ms (3–5) | 0.50 |  |"
         );
-        let once = medians("m", "ms", &[9.0], &[], Target::None);
-        assert_eq!(once.markdown(false), "| m | 9 ms |  |  |\n");
-    }
-
-    #[test]
-    fn replaces_only_the_section_with_the_same_title() {
-        let page = "# Page\n\n## A b\n\none\n\n## A\n\ntwo\n\n## C\n\nthree\n";
-        let with = |title: &str| replace(page, title, &format!("\n## {title}\n\nnew\n"));
-        assert_eq!(with("A"), page.replace("two", "new"));
-        assert_eq!(with("C"), page.replace("three", "new"));
-        assert_eq!(with("D"), format!("{page}\n## D\n\nnew\n"));
-        let remarks = "\n## Interpreting the results\n\ntext\n";
-        assert_eq!(replace(remarks, "D", "\n## D\n"), format!("\n## D\n{remarks}"));
+        let once = medians("m", "/s", &[9.0], &[], Target::None);
+        assert_eq!(once.markdown(Columns::Holdfast), "| m | 9/s |  |");
     }
 
     #[test]
     fn rows_show_whether_the_target_is_met() {
-        check(1.0, None, Target::None, None, "| m | 1 ms |  |  |\n");
-        check(
-            149.6,
-            None,
-            Target::AtMost(150.0),
-            Some(true),
-            "| m | 150 ms | at most 150 ms | yes |\n",
+        let alone = |holdfast, target| row("m", "ms", holdfast, target).markdown(Columns::Holdfast);
+        assert_eq!(alone(149.6, Target::AtMost(150.0)), "| m | 150 ms | ≤150 |");
+        assert_eq!(
+            alone(0.5, Target::AtLeast(0.7)),
+            "| m | 0.50 ms | ≥0.7 **missed** |"
         );
-        check(
-            0.5,
-            None,
-            Target::AtLeast(0.7),
-            Some(false),
-            "| m | 0.50 ms | at least 0.70 ms | **no** |\n",
+        assert_eq!(
+            alone(f64::NAN, Target::AtMost(1.0)),
+            "| m | NaN ms | ≤1 **missed** |"
         );
-        let shown = "| m | 20 ms | 10 ms | 2.00 | at least 1.8 x | yes |\n";
-        check(20.0, Some(10.0), Target::RatioAtLeast(1.8), Some(true), shown);
-        let shown = "| m | 9 ms | 10 ms | 0.90 | at most 0.8 x | **no** |\n";
-        check(9.0, Some(10.0), Target::RatioAtMost(0.8), Some(false), shown);
-        check(
-            f64::NAN,
-            None,
-            Target::AtMost(1.0),
-            Some(false),
-            "| m | NaN ms | at most 1 ms | **no** |\n",
+        let against_ten =
+            |holdfast, target| medians("m", "ms", &[holdfast], &[10.0], target).markdown(Columns::WithEtcd);
+        assert_eq!(
+            against_ten(20.0, Target::RatioAtLeast(1.8)),
+            "| m | 20 ms | 10 ms | 2.00 | ≥1.8× |"
         );
+        assert_eq!(
+            against_ten(9.0, Target::RatioAtMost(0.8)),
+            "| m | 9 ms | 10 ms | 0.90 | ≤0.8× **missed** |"
+        );
+    }
+
+    #[test]
+    fn a_result_without_samples_can_be_read_back() {
+        let json = serde_json::to_string(&row("m", "", f64::NAN, Target::AtMost(1.0))).unwrap();
+        assert!(serde_json::from_str::<Row>(&json).unwrap().misses_target());
     }
 }

@@ -55,7 +55,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Web console".to_string(),
         note,
         rows: [vec![slowest], results.times, results.sizes].concat(),
-        plot: None,
     })
 }
 

@@ -1,17 +1,16 @@
 //! Scaling curves: the rate of puts and linearizable gets as one parameter varies. The parameters are
-//! clients, value size, watchers, partitions, nodes and keys.
+//! value size, partitions and keys.
 
 use super::snapshots::namespace_per_partition;
 use super::{Keys, Namespace, median, restart, write_keys};
 use crate::load::{self, Load, Operation, VALUE_BYTES};
-use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, medians, row};
 use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::{Options, profile, progress};
 
 const PARTITIONS: u32 = 16;
 const OPERATIONS: [(Operation, &str); 2] = [(Operation::Put, "put"), (Operation::Get, "get")];
-/// Number of clients in the partition, node and key curves.
+/// Number of clients in the partition and key curves.
 const CLIENTS: usize = 256;
 /// Number of keys in the value-size curve. It is small so that the puts soon give every key the new size.
 const SIZED_KEYS: u64 = 250;
@@ -19,19 +18,11 @@ const SIZED_KEYS: u64 = 250;
 /// The rate in each round, indexed by operation and then by system (Holdfast, etcd).
 type Rates = [[Vec<f64>; 2]; 2];
 
-/// The labels, plot file and method text of one curve.
+/// The labels and method text of one curve.
 struct Curve {
     title: &'static str,
     x_label: &'static str,
-    file: &'static str,
     note: &'static str,
-}
-
-/// Measures the curves that are not parts of their own.
-pub async fn run(options: &Options) -> anyhow::Result<Vec<Section>> {
-    let mut sections = load_curves(options).await?;
-    sections.push(node_curve(options).await?);
-    Ok(sections)
 }
 
 /// Runs the load on each system in alternation: Holdfast first, then etcd if it is given.
@@ -45,10 +36,6 @@ async fn rates_of(options: &Options, loads: &[(&System, &Load)], point: &str) ->
     let mut rates = Rates::default();
     let length = options.load_length() / 2;
     for (rates, (operation, name)) in rates.iter_mut().zip(OPERATIONS) {
-        // Gets produce no watch events.
-        if operation == Operation::Get && loads[0].1.watchers > 0 {
-            continue;
-        }
         for _ in 0..options.rounds {
             for (index, (&(system, load), rates)) in loads.iter().zip(rates.iter_mut()).enumerate() {
                 let load = Load {
@@ -59,14 +46,7 @@ async fn rates_of(options: &Options, loads: &[(&System, &Load)], point: &str) ->
                 let recording = profile::record(dir, &format!("{name} {point}"), &system.pids, length)?;
                 let measured = load::run(&system.endpoints, &load, length).await?;
                 profile::finish(recording)?;
-                rates.push(match load.watchers {
-                    0 => measured.rate,
-                    // Count only delivered puts, so that a system gains nothing by letting watchers fall
-                    // behind.
-                    watchers => {
-                        measured.events as f64 / watchers as f64 / (load::WARM_UP + length).as_secs_f64()
-                    }
-                });
+                rates.push(measured.rate);
             }
         }
         progress(format!("  {name}, {point}: {rates:.0?}/s"));
@@ -76,83 +56,20 @@ async fn rates_of(options: &Options, loads: &[(&System, &Load)], point: &str) ->
 
 impl Curve {
     fn section(self, points: &[(f64, Rates)]) -> Section {
-        let mut lines = Vec::new();
         let mut rows = Vec::new();
         for (operation, (_, name)) in OPERATIONS.iter().enumerate() {
-            for (system, system_name) in ["Holdfast", "etcd"].iter().enumerate() {
-                let all = points
-                    .iter()
-                    .map(|(at, rates)| (*at, median(rates[operation][system].clone())));
-                lines.push(Line {
-                    name: format!("{name}, {system_name}"),
-                    points: all.filter(|(_, rate)| *rate > 0.0).collect(),
-                });
-            }
             for (at, rates) in points {
                 let [ours, etcd] = &rates[operation];
                 let measure = format!("{name}, {at} {}", self.x_label);
-                rows.extend((!ours.is_empty()).then(|| medians(&measure, "/s", ours, etcd, Target::None)));
+                rows.push(medians(&measure, "/s", ours, etcd, Target::None));
             }
         }
-        lines.retain(|line| !line.points.is_empty());
         Section {
             title: self.title.to_owned(),
             note: self.note.to_owned(),
             rows,
-            plot: Some(Plot {
-                file: self.file,
-                title: self.title.to_owned(),
-                x_label: self.x_label,
-                scale: Scale::Log2,
-                y_label: "requests per second",
-                lines,
-            }),
         }
     }
-}
-
-/// Measures the curves that vary only the load and can therefore share one cluster.
-async fn load_curves(options: &Options) -> anyhow::Result<Vec<Section>> {
-    let [system, etcd] = start_filled(options).await?;
-    let puts = |clients| Load::closed_loop(Operation::Put, clients);
-    let clients = [1, 4, 16, 64, 256, 1024].map(|clients| (clients as f64, puts(clients)));
-    let watchers = [1, 100, 1000, 10_000].map(|watchers| {
-        let load = Load { watchers, ..puts(64) };
-        (watchers as f64, load)
-    });
-    let curves = [
-        (
-            Curve {
-                title: "Scaling with clients",
-                x_label: "clients",
-                file: "benchmarks.clients.svg",
-                note: "16 partitions, one namespace, 16 connections. Command: `make bench ONLY=curves`.",
-            },
-            clients.to_vec(),
-        ),
-        (
-            Curve {
-                title: "Scaling with watchers",
-                x_label: "watchers",
-                file: "benchmarks.watchers.svg",
-                note: "64 clients. Each watcher receives every put from the node that it is connected to. \
-                    The rate counts the puts delivered per watcher. Command: `make bench ONLY=curves`.",
-            },
-            watchers.to_vec(),
-        ),
-    ];
-    let mut sections = Vec::new();
-    for (curve, loads) in curves {
-        progress(curve.title);
-        let mut points = Vec::new();
-        for (at, load) in loads {
-            let point = format!("{at} {}", curve.x_label);
-            points.push((at, rates(options, &[&system, &etcd], &load, &point).await?));
-        }
-        sections.push(curve.section(&points));
-    }
-    system.stop().await?;
-    Ok(sections)
 }
 
 /// Starts Holdfast and etcd, and writes the keys that the loads use.
@@ -169,7 +86,6 @@ pub async fn value_curve(options: &Options) -> anyhow::Result<Section> {
     let curve = Curve {
         title: "Scaling with value size",
         x_label: "bytes per value",
-        file: "benchmarks.values.svg",
         note: "64 clients, 250 keys. The gets read the values that the puts wrote. Command: `make bench ONLY=values`.",
     };
     let [system, etcd] = start_filled(options).await?;
@@ -253,7 +169,6 @@ pub async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
     let curve = Curve {
         title: "Scaling with partitions",
         x_label: "partitions",
-        file: "benchmarks.partitions.svg",
         note: "256 clients, spread over one namespace per partition. Command: `make bench ONLY=partitions`.",
     };
     let mut points = Vec::new();
@@ -281,29 +196,11 @@ pub async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
     Ok(section)
 }
 
-async fn node_curve(options: &Options) -> anyhow::Result<Section> {
-    let curve = Curve {
-        title: "Scaling with nodes",
-        x_label: "nodes",
-        file: "benchmarks.nodes.svg",
-        note: "256 clients over 16 partitions with three replicas each. All nodes share one machine, so \
-            each additional node leaves less CPU for the others. Command: `make bench ONLY=curves`.",
-    };
-    let mut points = Vec::new();
-    for nodes in [3, 5, 7] {
-        progress(format!("{nodes} nodes"));
-        let setup = Setup::new(nodes, PARTITIONS);
-        points.push((nodes as f64, measure_setup(options, &setup).await?));
-    }
-    Ok(curve.section(&points))
-}
-
 /// Measures the key curve, and the restart time at each number of keys.
 pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
     let curve = Curve {
         title: "Scaling with keys",
         x_label: "keys",
-        file: "benchmarks.keys.svg",
         note: "256 clients access all keys, which are spread over the partitions of a default cluster. Then each node in turn is \
             killed with kill -9 and restarted. Command: `make bench ONLY=keys`.",
     };
@@ -334,7 +231,7 @@ pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
         system.stop().await?;
     }
     let mut section = curve.section(&points);
-    let measure = "put, the most keys relative to the fewest";
+    let measure = "put, most keys relative to fewest";
     section.rows.push(relative(measure, &points, 0, 3, 0.45));
     let against_etcd = format!("put, {} keys", options.keys);
     for row in section.rows.iter_mut().filter(|row| row.measure == against_etcd) {

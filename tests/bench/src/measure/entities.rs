@@ -56,7 +56,7 @@ struct Round {
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let (mut rows, application, member) = rust(options).await?;
     let stored_bytes = application.stored_bytes().await?;
-    // These fill the time until the first responses expire. That application is idle meanwhile.
+    // These fill the time until the first responses expire. That application is idle during them.
     let mut others = python::run(options).await?;
     others.extend(workflows::run(options).await?);
     others.extend(handover::run(options).await?);
@@ -87,7 +87,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Entities".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 
@@ -119,7 +118,7 @@ async fn against_etcd(
     let p99 = |rounds: &[Round]| each(rounds, |round| round.p99_ms);
     #[rustfmt::skip]
     let rows = vec![
-        medians("the same while responses expire, against read and compare-and-swap", "/s", &rates(&durable), &rates(&stateless), Target::RatioAtLeast(2.56)),
+        medians("durable calls while responses expire", "/s", &rates(&durable), &rates(&stateless), Target::RatioAtLeast(2.56)),
         medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless), Target::None),
     ];
     Ok(rows)
@@ -158,9 +157,9 @@ async fn rust(options: &Options) -> anyhow::Result<(Vec<Row>, Application, Membe
     let rows = vec![
         medians("durable calls, Rust", "/s", &rates(&durable), &[], AtLeast(10_000.0)),
         medians("read-only calls, linearizable", "/s", &rates(&read), &[], None),
-        row("the same, relative to durable calls", "x", relative(&read), None),
+        row("linearizable reads, relative to durable calls", "x", relative(&read), None),
         medians("read-only calls from memory", "/s", &rates(&stale), &[], None),
-        row("the same, relative to durable calls", "x", relative(&stale), AtLeast(3.0)),
+        row("reads from memory, relative to durable calls", "x", relative(&stale), AtLeast(3.0)),
         row("memory per active entity, beyond its state", "B", overhead, AtMost(500.0)),
         row("CPU use of that member when idle", "% of a core", idle_percent, AtMost(1.0)),
     ];

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::largest;
 use crate::process;
-use crate::report::{Row, Section, Target};
+use crate::report::{Section, Target, medians};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -26,22 +26,20 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut rows = Vec::new();
     for (partitions, cpu_percent, memory_mb) in [(64, 2.0, 80.0), (256, 5.0, 150.0), (1024, 3.0, 400.0)] {
         let ours = cost(options, Kind::Holdfast { partitions }).await?;
-        rows.push(Row {
-            measure: format!("{partitions} partitions, CPU"),
-            unit: "% of a core",
-            holdfast: ours.cpu_percent,
-            etcd: Some(etcd.cpu_percent),
-            target: Target::AtMost(cpu_percent),
-            spread: Vec::new(),
-        });
-        rows.push(Row {
-            measure: format!("{partitions} partitions, memory"),
-            unit: "MB",
-            holdfast: ours.memory_mb,
-            etcd: Some(etcd.memory_mb),
-            target: Target::AtMost(memory_mb),
-            spread: Vec::new(),
-        });
+        rows.push(medians(
+            &format!("idle with {partitions} partitions, share of a core"),
+            "%",
+            &[ours.cpu_percent],
+            &[etcd.cpu_percent],
+            Target::AtMost(cpu_percent),
+        ));
+        rows.push(medians(
+            &format!("idle with {partitions} partitions, memory"),
+            "MB",
+            &[ours.memory_mb],
+            &[etcd.memory_mb],
+            Target::AtMost(memory_mb),
+        ));
     }
     let note = "CPU and memory use without load over 20 s, as the maximum of the three nodes. etcd has one \
         Raft group. Command: `make bench ONLY=idle`."
@@ -50,7 +48,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Idle cluster".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 

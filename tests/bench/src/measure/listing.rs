@@ -95,7 +95,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         if !writes {
             warm_etcd.clone_from(etcd);
         }
-        let measure = format!("CPU time per listing, {name}");
+        let measure = format!("listing {name}");
         rows.push(medians(
             &measure,
             "ms",
@@ -108,7 +108,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     for _ in 0..options.rounds {
         cold.push(subjects[0].cold_cpu_ms(options).await?);
     }
-    let measure = "the first listing after a restart, against etcd without one";
+    let measure = "listing after a restart";
     rows.push(medians(
         measure,
         "ms",
@@ -122,10 +122,9 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             "kube-apiserver, without its watch cache, lists {OBJECTS} ConfigMaps with {DATA_BYTES} bytes of data \
              in pages of {PAGE_OBJECTS}. The CPU time is that of the store's three nodes. A write to another key \
              makes the later pages reads at a past revision, as they are in a busy cluster. The etcd column shows \
-             the lowest figure of the versions measured. Command: `make bench ONLY=listing`."
+             the lowest figure of the versions measured. Only Holdfast is restarted, which empties its caches. Command: `make bench ONLY=listing`."
         ),
         rows,
-        plot: None,
     })
 }
 

@@ -63,11 +63,16 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
                 share(counts.rejected),
                 share(counts.timed_out)
             ));
-            let measure = format!("goodput at {factor} times the peak, relative to it");
+            let measure = format!("goodput at {factor} times the peak");
             rows.push(row(&measure, "", share(counts.succeeded), target));
         }
         let moved = changes(&system).await? - before;
-        rows.push(row("leadership changes", "", moved, Target::AtMost(0.0)));
+        rows.push(row(
+            "leadership changes under overload",
+            "",
+            moved,
+            Target::AtMost(0.0),
+        ));
         system.stop().await?;
         anyhow::Ok(rows)
     };
@@ -77,13 +82,12 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Overload".to_owned(),
         note: format!(
             "Three nodes run on one CPU and the load generator, which does not throttle, on another. A multiple of the \
-             peak put rate of {CLIENTS} clients is offered for {} s. Goodput counts the puts that succeed within {} \
-             s. Command: `make bench ONLY=overload`.",
+             peak put rate of {CLIENTS} clients is offered for {} s. Goodput is the rate of puts that succeed within {} \
+             s, relative to the peak. Command: `make bench ONLY=overload`.",
             LENGTH.as_secs(),
             REQUEST_TIMEOUT.as_secs()
         ),
         rows: rows?,
-        plot: None,
     })
 }
 

@@ -51,7 +51,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     }
     let note = format!(
         "The cluster holds {} keys with 256-byte values. One node is killed with kill -9 and restarted \
-         immediately. The time runs until every namespace can be read through that node. Each round kills \
+         immediately. The time runs until that node serves linearizable reads of every namespace. Each round kills \
          the next node. Command: `make bench ONLY=restart`.",
         options.keys
     );
@@ -59,7 +59,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Restart after kill -9".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 
@@ -103,18 +102,10 @@ pub(super) async fn measure(
         "  serializable reads after {serializable_s:.2?} s, linearizable reads after {linearizable_s:.2?} s"
     ));
     Ok([
-        ("linearizable reads", linearizable_s),
-        ("serializable reads", serializable_s),
+        ("", linearizable_s),
+        (", until serializable reads", serializable_s),
     ]
-    .map(|(how, seconds)| {
-        medians(
-            &format!("restart with {label}, until every namespace serves {how}"),
-            "s",
-            &seconds,
-            &[],
-            target,
-        )
-    }))
+    .map(|(how, seconds)| medians(&format!("restart with {label}{how}"), "s", &seconds, &[], target)))
 }
 
 async fn wait_all(

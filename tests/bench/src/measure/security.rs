@@ -88,7 +88,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
                The etcd column shows the first version listed. Command: `make bench ONLY=security`."
             .to_owned(),
         rows,
-        plot: None,
     })
 }
 

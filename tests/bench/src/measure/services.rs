@@ -1,9 +1,8 @@
 //! Service orchestration: how fast all services are reconciled when a controller dies, and how fast a new
-//! service becomes ready. The submodules measure endpoint updates, the load balancer and resource growth.
+//! service becomes ready. The submodules measure endpoint updates, the load balancer and large services.
 
 mod applies;
 pub mod balancer;
-pub mod changes;
 pub mod endpoints;
 pub mod fleet;
 mod hosts;
@@ -64,7 +63,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Service reconciliation".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 

@@ -1,7 +1,6 @@
 //! Shared helpers of the snapshot benchmarks, which measure speed, size and impact on clients. A job's time
 //! runs from the request until everything is published.
 
-pub mod adaptive;
 mod copy;
 mod memory;
 pub mod permits;
@@ -165,29 +164,26 @@ impl ClientImpact {
 
     fn rows(rounds: &[ClientImpact], work: &str, rate: f64) -> Vec<Row> {
         let impact_row = |measure: &str, unit, pick: fn(&ClientImpact) -> f64, target| {
-            medians(measure, unit, &each(rounds, pick), &[], target)
+            medians(
+                &format!("{work}, {measure}"),
+                unit,
+                &each(rounds, pick),
+                &[],
+                target,
+            )
         };
-        let time = format!("{work}, under {rate:.0} puts/s (half of peak)");
+        let relative_p99 = |impact: &ClientImpact| impact.during.p99_ms / impact.baseline.p99_ms;
         vec![
-            impact_row(&time, "s", |impact| impact.seconds, Target::None),
+            row(format!("{work}, put rate"), "/s", rate, Target::None),
+            impact_row("time under load", "s", |impact| impact.seconds, Target::None),
+            impact_row("put p99", "ms", |impact| impact.during.p99_ms, Target::None),
             impact_row(
-                "put p99 during it",
-                "ms",
-                |impact| impact.during.p99_ms,
-                Target::None,
-            ),
-            impact_row(
-                "put p99, baseline",
+                "baseline p99",
                 "ms",
                 |impact| impact.baseline.p99_ms,
                 Target::None,
             ),
-            impact_row(
-                "put p99 relative to baseline",
-                "",
-                |impact| impact.during.p99_ms / impact.baseline.p99_ms,
-                Target::AtMost(1.5),
-            ),
+            impact_row("relative p99", "x", relative_p99, Target::AtMost(1.5)),
             impact_row(
                 "CPU steal time",
                 "%",

@@ -105,6 +105,5 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Stateful services".to_string(),
         note: NOTE.to_string(),
         rows,
-        plot: None,
     })
 }

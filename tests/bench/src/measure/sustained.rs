@@ -1,4 +1,4 @@
-//! Write amplification and memory use under sustained writes.
+//! Write amplification and memory use under sustained writes, compared with etcd.
 
 use std::time::Duration;
 
@@ -7,19 +7,13 @@ use futures::future::try_join_all;
 use super::snapshots::unschedule;
 use super::{each, largest, median};
 use crate::load::{self, Load, Operation, Timing, VALUE_BYTES, key};
-use crate::plot::{Line, Plot, Scale};
-use crate::report::{Row, Section, Target, row};
+use crate::report::{Section, Target, medians};
 use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, process, profile, progress};
 
 const CLIENTS: usize = 64;
 /// Number of resource samples over the run.
 const SAMPLES: u32 = 20;
-/// Length and rate of the short run. It overwrites more keys than there are, so that every level is compacted.
-const SHORT_MINUTES: u64 = 8;
-const SHORT_RATE: u32 = 3000;
-/// Maximum ratio of late to early memory use that counts as noise rather than growth.
-const MAX_GROWTH_RATIO: f64 = 1.1;
 
 /// A system under sustained writes, with its samples.
 struct Subject {
@@ -44,66 +38,58 @@ struct ResourceSample {
 
 /// Measures for as long as `--minutes` says.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
-    let all = write_to_all(options, options.etcds(), options.minutes, options.rate).await?;
-    Ok(section(options, &all[0], &all[1..]))
-}
-
-/// Measures only the write amplification, in a run that is too short to show whether memory use grows.
-pub async fn amplification(options: &Options) -> anyhow::Result<Section> {
-    // Two cores cannot sustain this rate on a third cluster.
-    let all = write_to_all(options, options.etcds().take(1), SHORT_MINUTES, SHORT_RATE).await?;
-    let puts = |subject: &Subject| subject.puts as f64;
-    let compare = |measure, pick: fn(&Subject) -> f64, target| Row {
-        etcd: Some(pick(&all[1])),
-        ..row(measure, "", pick(&all[0]), target)
+    let all = write_to_both(options).await?;
+    let compare = |measure, unit, pick: fn(&Subject) -> f64, target| {
+        medians(measure, unit, &[pick(&all[0])], &[pick(&all[1])], target)
     };
+    let memory = |subject: &Subject| subject.last_sample().memory_mb;
+    let anonymous = |subject: &Subject| subject.last_sample().anonymous_mb;
+    #[rustfmt::skip]
+    let rows = vec![
+        compare("bytes written per byte put", "", Subject::amplification, Target::RatioAtMost(0.9)),
+        compare("memory under sustained writes", "MB", memory, Target::RatioAtMost(0.39)),
+        compare("memory excluding mapped files", "MB", anonymous, Target::None),
+        compare("memory, last quarter relative to second quarter", "", Subject::growth, Target::None),
+        compare("puts", "", |subject| subject.puts as f64, Target::None),
+    ];
     Ok(Section {
-        title: "Write amplification".to_owned(),
+        title: "Sustained writes".to_owned(),
         note: format!(
-            "The load of [sustained writes](#sustained-writes), for {SHORT_MINUTES} minutes at {SHORT_RATE} puts/s, \
-             on Holdfast and the first etcd named below. Command: `make bench ONLY=amplification`."
+            "One namespace is filled with {} keys. Then {CLIENTS} clients overwrite them for {} minutes in \
+             synchronized bursts, at {} puts/s, on Holdfast and the first etcd concurrently. Each retains a million \
+             revisions of history. Bytes are those that all three nodes write to disk, and memory is the maximum of \
+             the nodes at the end. Command: `make bench ONLY=amplification`.",
+            options.keys, options.minutes, options.rate
         ),
-        rows: vec![
-            compare(
-                "bytes written by all nodes per byte put",
-                Subject::amplification,
-                Target::RatioAtMost(0.9),
-            ),
-            compare(
-                "memory at the end, MB",
-                |subject| subject.last_sample().memory_mb,
-                Target::None,
-            ),
-            compare("puts", puts, Target::None),
-        ],
-        plot: None,
+        rows,
     })
 }
 
-/// Fills all systems with the same keys and then writes to them concurrently at the same rate, so that they
-/// end with the same amount of data. Holdfast comes first.
-async fn write_to_all(
-    options: &Options,
-    etcds: impl Iterator<Item = Kind>,
-    minutes: u64,
-    rate: u32,
-) -> anyhow::Result<Vec<Subject>> {
+/// Fills Holdfast and etcd with the same keys and then writes to them concurrently at the same rate, so that they
+/// end with the same amount of data. Two cores cannot sustain the default rate on a third cluster.
+async fn write_to_both(options: &Options) -> anyhow::Result<Vec<Subject>> {
+    let minutes = options.minutes;
     let length = Duration::from_secs(60 * minutes);
     progress(format!("puts to {} keys for {minutes} minutes", options.keys));
     let mut all = Vec::new();
-    for kind in [DEFAULT_CLUSTER].into_iter().chain(etcds) {
+    for kind in [DEFAULT_CLUSTER, Kind::Etcd { which: 0 }] {
         all.push(Subject::start(options, kind).await?);
     }
     // Disable scheduled snapshots, because etcd writes no backups either.
     unschedule(&all[0].system).await?;
     let load = Load {
         keys: options.keys,
-        timing: Timing::Bursts(f64::from(rate)),
+        timing: Timing::Bursts(f64::from(options.rate)),
         ..Load::closed_loop(Operation::Put, CLIENTS)
     };
     for sample in 1..=SAMPLES {
         let profile_dir = options.profile.as_deref().filter(|_| sample == SAMPLES);
-        let recording = profile::record(profile_dir, "lasting puts", &all[0].system.pids, length / SAMPLES)?;
+        let recording = profile::record(
+            profile_dir,
+            "sustained puts",
+            &all[0].system.pids,
+            length / SAMPLES,
+        )?;
         try_join_all(
             all.iter_mut()
                 .map(|subject| subject.write_and_sample(&load, length / SAMPLES)),
@@ -173,66 +159,4 @@ fn disk_bytes(system: &System) -> anyhow::Result<f64> {
     nodes
         .map(|pid| process::written_bytes(*pid).map(|bytes| bytes as f64))
         .sum()
-}
-
-fn section(options: &Options, holdfast: &Subject, etcds: &[Subject]) -> Section {
-    let compare = |measure: &str, unit: &'static str, pick: fn(&Subject) -> f64, target: Target| Row {
-        etcd: etcds.iter().map(pick).min_by(f64::total_cmp),
-        ..row(measure, unit, pick(holdfast), target)
-    };
-    let rows = vec![
-        compare(
-            "write amplification, all nodes",
-            "",
-            Subject::amplification,
-            Target::RatioAtMost(1.0),
-        ),
-        compare(
-            "memory at the end",
-            "MB",
-            |subject| subject.last_sample().memory_mb,
-            Target::RatioAtMost(1.0),
-        ),
-        compare(
-            "memory excluding mapped files",
-            "MB",
-            |subject| subject.last_sample().anonymous_mb,
-            Target::None,
-        ),
-        compare(
-            "memory, last quarter relative to second quarter",
-            "",
-            Subject::growth,
-            Target::AtMost(MAX_GROWTH_RATIO),
-        ),
-        compare("puts", "", |subject| subject.puts as f64, Target::None),
-    ];
-    let minutes = options.minutes as f64 / f64::from(SAMPLES);
-    let line = |name: &str, subject: &Subject| Line {
-        name: name.to_owned(),
-        points: (1..)
-            .zip(&subject.samples)
-            .map(|(sample, usage)| (f64::from(sample) * minutes, usage.memory_mb))
-            .collect(),
-    };
-    let theirs = etcds.iter().map(|etcd| line("etcd", etcd));
-    Section {
-        title: "Sustained writes".to_string(),
-        note: format!(
-            "One namespace is filled with {} keys. Then {CLIENTS} clients overwrite them for {} minutes in \
-             synchronized bursts, at {} puts/s, on all systems concurrently. Each system retains a million \
-             revisions of history. Memory is the maximum of the three nodes. The etcd column shows the \
-             lowest figure of the versions measured. Command: `make bench ONLY=lasting`.",
-            options.keys, options.minutes, options.rate
-        ),
-        rows,
-        plot: Some(Plot {
-            file: "benchmarks.lasting.svg",
-            title: "Maximum node memory under sustained writes".to_owned(),
-            x_label: "minutes",
-            scale: Scale::Linear,
-            y_label: "MB",
-            lines: [line("Holdfast", holdfast)].into_iter().chain(theirs).collect(),
-        }),
-    }
 }

@@ -69,13 +69,7 @@ const CASES: &[Case] = &[
     },
     Case {
         watchers: 100,
-        ..case(
-            "put with 100 watchers of everything",
-            Operation::Put,
-            64,
-            4.0,
-            0.0,
-        )
+        ..case("put with 100 watchers", Operation::Put, 64, 4.0, 0.0)
     },
     Case {
         timing: Timing::Steady(3000.0),
@@ -99,7 +93,7 @@ const CASES: &[Case] = &[
         0.9,
     ),
     write_case("nine gets to a put", Operation::Mixed, 3.0),
-    case("compare and swap", Operation::Swap, 64, 1.8, 0.0),
+    case("compare-and-swap", Operation::Swap, 64, 1.8, 0.0),
     case("transaction of eight puts", Operation::PutEight, 64, 1.5, 0.0),
     case("range of 100", Operation::Range, 64, 1.0, 0.0),
     case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.5, 0.0),
@@ -158,7 +152,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     }
     let mut results = Results::new();
     for (case_index, case) in &cases {
-        progress(format!("  {}, {} clients", case.name, case.clients));
+        progress(format!("  {}", case.label()));
         let taking_part = || contenders.iter().filter(|contender| case.is_for(contender.kind));
         for _ in 0..options.rounds {
             for contender in taking_part() {
@@ -190,11 +184,17 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
              bench ONLY=throughput`."
         ),
         rows: rows(&results),
-        plot: None,
     })
 }
 
 impl Case {
+    fn label(&self) -> String {
+        match self.clients {
+            1 => format!("{}, 1 client", self.name),
+            clients => format!("{}, {clients} clients", self.name),
+        }
+    }
+
     fn is_selected(&self, options: &Options) -> bool {
         let clients = &options.clients;
         (options.load.is_empty() || options.load.contains(&self.operation))
@@ -242,7 +242,7 @@ impl Contender {
             load
         };
         let length = options.load_length();
-        let name = format!("{}, {} clients", case.name, case.clients);
+        let name = case.label();
         let profile_dir = options.profile.as_deref().filter(|_| self.kind == OURS);
         let recording = profile::record(profile_dir, &name, &self.system.pids, length)?;
         let before = self.system.cpu_seconds()?;
@@ -332,10 +332,7 @@ fn rows(results: &Results) -> Vec<Row> {
         let theirs = fastest.map_or(&[][..], |(kind, _)| runs_for(*kind, case_index));
         rows.extend(compare(case, ours, theirs));
         if let Some(target) = case.ceiling {
-            let measure = format!(
-                "{}, {} clients, rate relative to no-op server",
-                case.name, case.clients
-            );
+            let measure = format!("{}, relative to no-op server", case.label());
             let part = rate(OURS, case_index) / rate(Kind::Ceiling, case_index);
             rows.push(row(&measure, "", part, target));
         }
@@ -353,30 +350,30 @@ fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
         }
     };
     let row = |label: &str, unit: &'static str, pick: fn(&Run) -> f64, target: Target| {
-        let measure = format!("{}, {} clients, {label}", case.name, case.clients);
+        let measure = format!("{}{label}", case.label());
         medians(&measure, unit, &each(ours, pick), &each(theirs, pick), target)
     };
     let has_p99_target = case.name == PUT && case.clients == SATURATING_CLIENTS;
     let mut rows = vec![
         row(
-            "rate",
+            "",
             "/s",
             |run| run.measured.rate,
             target_if(!single_client, Target::RatioAtLeast(case.etcd)),
         ),
         row(
-            "p50",
+            ", p50",
             "ms",
             |run| run.measured.p50_ms,
             target_if(single_client, Target::RatioAtMost(case.etcd)),
         ),
         row(
-            "p99",
+            ", p99",
             "ms",
             |run| run.measured.p99_ms,
             target_if(has_p99_target, Target::RatioAtMost(P99_RATIO_TARGET)),
         ),
-        row("node CPU time per request", "us", |run| run.cpu_us, Target::None),
+        row(", CPU per request", "us", |run| run.cpu_us, Target::None),
     ];
     if !matches!(case.timing, Timing::Closed) {
         // In an open loop the rate is an input.
@@ -385,7 +382,7 @@ fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
     let errors: u64 = ours.iter().map(|run| run.measured.errors).sum();
     if errors > 0 {
         rows.push(row(
-            "errors",
+            ", errors",
             "",
             |run| run.measured.errors as f64,
             Target::AtMost(0.0),

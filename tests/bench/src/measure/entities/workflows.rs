@@ -92,7 +92,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
             Target::None,
         ),
         row(
-            "the same to one receiver, relative to that",
+            "burst to one receiver, relative to many",
             "x",
             median(one) / median(many),
             Target::AtMost(3.0),

@@ -28,7 +28,12 @@ pub(super) async fn measure(options: &Options) -> anyhow::Result<Vec<Row>> {
     Ok(vec![
         row(&label(FEW), "ms", few_ms, Target::None),
         row(&label(MANY), "ms", many_ms, Target::None),
-        row("ratio of the two", "x", many_ms / few_ms, Target::AtMost(1.0)),
+        row(
+            &format!("`apply` among {MANY} services, relative to {FEW}"),
+            "x",
+            many_ms / few_ms,
+            Target::AtMost(1.0),
+        ),
     ])
 }
 

@@ -115,7 +115,6 @@ fn section(results: &[Vec<WrkResult>; 3]) -> Section {
         title: "Load balancer".to_string(),
         note,
         rows,
-        plot: None,
     }
 }
 

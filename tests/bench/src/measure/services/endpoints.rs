@@ -14,7 +14,6 @@ use super::{NAMESPACE, PARTITIONS, apply};
 use crate::kv::ResponseStream;
 use crate::load::connect;
 use crate::measure::{largest, median, wait_until};
-use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
@@ -67,7 +66,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Endpoint update fan-out".to_string(),
         note,
         rows: steps.iter().flat_map(Step::rows).collect(),
-        plot: Some(plot(&steps)),
     })
 }
 
@@ -99,24 +97,6 @@ impl Step {
             row("time to last delivery, max", "ms", largest(&self.last_ms)),
             row("maximum node memory", "MB", self.memory_mb),
         ]
-    }
-}
-
-fn plot(steps: &[Step]) -> Plot {
-    let line = |name: &str, pick: fn(&Step) -> f64| Line {
-        name: name.to_owned(),
-        points: steps.iter().map(|step| (step.count as f64, pick(step))).collect(),
-    };
-    Plot {
-        file: "benchmarks.endpoints.svg",
-        title: "Time from an endpoint change to its last delivery".to_owned(),
-        x_label: "subscribers",
-        scale: Scale::Log2,
-        y_label: "ms",
-        lines: vec![
-            line("median", |step| median(step.last_ms.clone())),
-            line("max", |step| largest(&step.last_ms)),
-        ],
     }
 }
 

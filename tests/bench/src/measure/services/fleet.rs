@@ -78,7 +78,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Change plans and the guard over many sites".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 

@@ -43,7 +43,12 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let rows = vec![
         medians("1 shard, failover", "ms", &one.failovers_ms, &[], Target::None),
         medians(&label("failover"), "ms", &many.failovers_ms, &[], Target::None),
-        row("ratio of the medians", "x", ratio, Target::AtMost(2.0)),
+        row(
+            &label("failover relative to one shard"),
+            "x",
+            ratio,
+            Target::AtMost(2.0),
+        ),
         row(&ready, "s", many.created_s, Target::None),
         row(&label("CPU"), "% of a core", many.cpu_percent, Target::None),
         row(&label("memory"), "MB", many.memory_mb, Target::None),
@@ -61,7 +66,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         title: "Failover among many shards".to_string(),
         note,
         rows,
-        plot: None,
     })
 }
 

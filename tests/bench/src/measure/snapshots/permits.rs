@@ -8,13 +8,12 @@ use holdfast_client::{PartitionId, v1};
 
 use super::copy::{copy, warm};
 use super::{
-    SnapshotResult, client_of, megabytes, memory, namespace_per_partition, row, scratch_dir, take_snapshot,
-    unschedule, use_local_repository,
+    SnapshotResult, client_of, memory, namespace_per_partition, row, scratch_dir, take_snapshot, unschedule,
+    use_local_repository,
 };
 use crate::bucket::Bucket;
 use crate::load::VALUE_BYTES;
 use crate::measure::{Keys, each, median, write_keys};
-use crate::plot::{Line, Plot, Scale};
 use crate::report::{Row, Section, Target, medians};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
@@ -28,7 +27,7 @@ const SMALL_PARTITIONS: u32 = 256;
 /// Number of partitions in the three-node measurement.
 const THREE_NODE_PARTITIONS: u32 = 64;
 /// Contents of a small partition: about 50 KB.
-pub(super) const SMALL: Keys = Keys {
+const SMALL: Keys = Keys {
     count: 70,
     every: 1,
     value_bytes: VALUE_BYTES,
@@ -77,11 +76,11 @@ pub async fn small(options: &Options) -> anyhow::Result<Section> {
     );
     let mut section = section(
         "Snapshots of small partitions to a high-latency repository",
-        "benchmarks.far.svg",
         note,
+        ", one node",
         &points,
     );
-    section.rows.push(speedup_row(&points, ""));
+    section.rows.push(speedup_row(&points, ", one node"));
     section.rows.extend(against_serial(options, &bucket).await?);
     Ok(section)
 }
@@ -122,7 +121,7 @@ async fn against_serial(options: &Options, bucket: &Bucket) -> anyhow::Result<Ve
 fn speedup_row(points: &[Point], remark: &str) -> Row {
     let times = points[0].seconds() / points[points.len() - 1].seconds();
     row(
-        format!("speedup of 16 permits over 1{remark}"),
+        format!("speedup of 16 permits{remark}"),
         "",
         times,
         Target::AtLeast(12.0),
@@ -172,18 +171,18 @@ pub async fn large(options: &Options) -> anyhow::Result<Section> {
     }
     let note = format!(
         "One node with {LARGE_PARTITIONS} partitions of {LARGE_MB} MB, and a repository directory on the \
-         same disk. The plain copy uses four threads and syncs its files. Both read from the page cache. \
+         same disk. The plain copy uses four threads and syncs its files, and is compared with {MIN_PERMITS_FOR_COPY} or more \
+         permits. Both read from the page cache. \
          Command: `make bench ONLY=snapshots-large`."
     );
     let mut section = section(
         "Snapshots of large partitions to a local directory",
-        "benchmarks.large.svg",
         note,
+        ", large partitions",
         &points,
     );
-    let measure = format!("{MIN_PERMITS_FOR_COPY} or more permits, speed relative to a plain copy");
     section.rows.push(medians(
-        &measure,
+        "large partitions, speed relative to a copy",
         "%",
         &relative_speeds,
         &[],
@@ -233,8 +232,7 @@ impl Point {
     }
 
     fn row(&self, remark: &str) -> Row {
-        let sent = median(each(&self.jobs, |job| megabytes(job.sent_bytes)));
-        let measure = format!("permits {}, {sent:.0} MB uploaded{remark}", self.permits);
+        let measure = format!("permits {}{remark}", self.permits);
         medians(
             &measure,
             "s",
@@ -249,26 +247,11 @@ impl Point {
     }
 }
 
-/// Builds the table and plot of snapshot time by number of permits.
-fn section(title: &str, file: &'static str, note: String, points: &[Point]) -> Section {
-    let line = Line {
-        name: "full snapshot".to_owned(),
-        points: points
-            .iter()
-            .map(|point| (point.permits as f64, point.seconds()))
-            .collect(),
-    };
+/// Builds the table of snapshot time by number of permits.
+fn section(title: &str, note: String, remark: &str, points: &[Point]) -> Section {
     Section {
         title: title.to_owned(),
         note,
-        rows: points.iter().map(|point| point.row("")).collect(),
-        plot: Some(Plot {
-            file,
-            title: title.to_owned(),
-            x_label: "export and upload permits",
-            scale: Scale::Log2,
-            y_label: "seconds",
-            lines: vec![line],
-        }),
+        rows: points.iter().map(|point| point.row(remark)).collect(),
     }
 }

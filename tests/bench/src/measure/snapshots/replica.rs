@@ -41,7 +41,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             take_snapshot(&system, &[large.partition]).await?;
         }
         let moved = || move_once(&system, large.partition, fetches);
-        let work = format!("a replica of {SIZE_MB} MB from {source}");
+        let work = format!("replica from {source}");
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
             rounds.push(ClientImpact::measure(&system, rate, &rounds, moved()).await?.1);
@@ -60,11 +60,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     system.stop().await?;
     Ok(Section {
         title: "Building a replica under load".to_owned(),
-        note: "Four nodes. A replica is moved to the node that has none, while clients write to another \
+        note: "Four nodes. A replica of 1 GB is moved to the node that has none, while clients write at half the peak rate to another \
             partition that retains 50,000 revisions. Command: `make bench ONLY=replica`."
             .to_owned(),
         rows,
-        plot: None,
     })
 }
 

@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::copy::{copy, warm};
 use super::{
-    ClientImpact, SnapshotResult, half_peak, megabytes, namespace_per_partition, row, scratch_dir,
-    take_snapshot, unschedule, use_local_repository,
+    ClientImpact, half_peak, megabytes, namespace_per_partition, row, scratch_dir, take_snapshot, unschedule,
+    use_local_repository,
 };
 use crate::bucket::Bucket;
 use crate::load::VALUE_BYTES;
-use crate::measure::{Keys, Namespace, largest, median, write_keys};
+use crate::measure::{Keys, Namespace, each, largest, median, write_keys};
 use crate::report::{Row, Section, Target, medians};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
@@ -30,11 +30,12 @@ const CHANGED_KEY_STRIDE: u64 = 100;
 /// Number of incremental snapshots. Each flushes one SST file per partition, and this many trigger a
 /// compaction that rewrites all files.
 const CHANGES: usize = 16;
-const NOTE: &str = "Three nodes with 64 partitions. The full snapshot goes to a directory on the same disk \
-    as the Raft logs. Sizes are those of the partitions' files, which hold each value twice: as the \
-    current value and in the history. The plain copy uses four threads and syncs its files, as snapshots \
+const NOTE: &str = "Three nodes with 64 partitions, first of 70 keys each. The full snapshot goes to a directory on the same disk \
+    as the Raft logs. Sizes are those of the partitions' files. \
+    Before each incremental snapshot, 1 % of the keys change, and its figure is the share of the bytes that it \
+    uploads. The plain copy uses four threads and syncs its files, as snapshots \
     do. The copy and the restore both read from the page cache. In the measurement under load, the written \
-    namespace retains 50,000 revisions, so its history is compacted continuously, and the peak is the rate \
+    namespace retains 50,000 revisions, so its history is compacted continuously, and puts arrive at half the rate \
     that the cluster sustains including that work. Command: `make bench ONLY=snapshots`.";
 /// Delay between a restart and the next measurement.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -55,19 +56,19 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     sleep_until(started + PERMIT_RAMP_UP).await;
     let mut rows = small(options, &system).await?;
 
-    let each = options.keys.div_ceil(namespaces.len() as u64);
+    let keys_each = options.keys.div_ceil(namespaces.len() as u64);
     progress(format!(
         "snapshots: {} keys in {PARTITIONS} partitions",
         options.keys
     ));
-    write_keys(&system, &namespaces, keys(each, 1)).await?;
+    write_keys(&system, &namespaces, keys(keys_each, 1)).await?;
     let repository = scratch_dir(&system, "repository");
     let mut setup = Setup::new(NODES, PARTITIONS);
     use_local_repository(&mut setup, &repository);
     system.restart(options, &setup).await?;
     take_snapshot(&system, &[]).await?;
     rows.push(restore(options, &system, &repository).await?);
-    rows.extend(after_changes(&system, &namespaces, each).await?);
+    rows.extend(after_changes(&system, &namespaces, keys_each).await?);
 
     let rate = half_peak(&system).await?;
     let mut rounds = Vec::new();
@@ -81,14 +82,13 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         rounds.push(impact);
         sent.push(megabytes(full.sent_bytes));
     }
-    let work = format!("a full snapshot of {:.0} MB", median(sent));
-    rows.extend(ClientImpact::rows(&rounds, &work, rate));
+    rows.push(row("full snapshot, size", "MB", median(sent), Target::None));
+    rows.extend(ClientImpact::rows(&rounds, "full snapshot", rate));
     system.stop().await?;
     Ok(Section {
         title: "Snapshot and restore".to_owned(),
         note: NOTE.to_owned(),
         rows,
-        plot: None,
     })
 }
 
@@ -113,15 +113,9 @@ async fn small(options: &Options, system: &System) -> anyhow::Result<Vec<Row>> {
         ));
         all.push(job);
     }
-    let median_of = |pick: fn(&SnapshotResult) -> f64| median(all.iter().map(pick).collect());
-    let each = median_of(|job| job.sent_bytes as f64) / f64::from(PARTITIONS) / 1e3;
-    let measure = format!("{PARTITIONS} partitions of {each:.0} KB, local S3");
-    Ok(vec![row(
-        measure,
-        "s",
-        median_of(|job| job.seconds),
-        Target::AtMost(0.8),
-    )])
+    let seconds = each(&all, |job| job.seconds);
+    let measure = format!("{PARTITIONS} small partitions, local S3");
+    Ok(vec![medians(&measure, "s", &seconds, &[], Target::AtMost(0.8))])
 }
 
 /// Repeatedly changes some keys of each namespace and measures how much the next snapshot uploads.
@@ -136,19 +130,19 @@ async fn after_changes(system: &System, namespaces: &[Namespace], count: u64) ->
     let mean = percent.iter().sum::<f64>() / CHANGES as f64;
     Ok([
         row(
-            "share of bytes uploaded after 1 % of keys changed",
+            "incremental snapshot, first",
             "%",
             percent[0],
             Target::AtMost(15.0),
         ),
         row(
-            format!("share of bytes uploaded, mean of {CHANGES} such snapshots"),
+            format!("incremental snapshot, mean of {CHANGES}"),
             "%",
             mean,
             Target::AtMost(15.0),
         ),
         row(
-            "share of bytes uploaded, max",
+            "incremental snapshot, largest",
             "%",
             largest(&percent),
             Target::None,
@@ -184,6 +178,6 @@ async fn restore(options: &Options, system: &System, repository: &Path) -> anyho
         speeds.push(copied.seconds / seconds * 100.0);
         std::fs::remove_dir_all(&restored).context("remove the restored data")?;
     }
-    let measure = format!("restore of {} keys, speed relative to a plain copy", options.keys);
-    Ok(medians(&measure, "%", &speeds, &[], Target::AtLeast(60.0)))
+    let measure = "restore, speed relative to a copy";
+    Ok(medians(measure, "%", &speeds, &[], Target::AtLeast(60.0)))
 }
