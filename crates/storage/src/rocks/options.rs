@@ -58,7 +58,7 @@ const MAX_VERSIONS_BEFORE_SEEK: u64 = 2 * L0_COMPACTION_TRIGGER as u64;
 const BLOB_CACHE_DIVISOR: usize = 8;
 
 /// Drops the cached blocks of the tables that a compaction replaced, which would otherwise fill the cache. RocksDB
-/// recommends this value.
+/// names this value as its likely future default.
 const UNCACHE_OBSOLETE_TABLES: &str = "uncache_aggressiveness=300";
 
 /// Limits a compaction to about 25 MB/s, in bursts shorter than a request (docs/design/storage.md).
