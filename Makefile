@@ -61,6 +61,9 @@ demo-outage: dev ## kill instances of a web service and Redis while all controll
 	@scripts/install-deps.sh redis
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_outage.py $(OUTAGE)
 
+demo-elastic: dev ## add load and controllers until partitions split, then delete a prefix and restore it (about a minute)
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_elastic.py
+
 build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
 	$(CARGO) build --profile dist --locked --workspace --bin holdfast
 
@@ -89,8 +92,7 @@ lint: deps ## check formatting, clippy lints and the repository's layout
 	$(CARGO) build --locked --workspace --bin xtask
 	CARGO_MANIFEST_DIR=$(CURDIR)/xtask $(DEV)/xtask tidy
 
-check: deps-test lint dev ## run the lints, then check rustdoc, Python, recipes, docs/reference and dependencies; changes nothing
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
+check: deps-test lint dev ## run the lints, then check Python, recipes, docs/reference and dependencies; changes nothing
 	scripts/check-python.sh
 	shellcheck --external-sources recipes/*/*.sh
 	scripts/reference/pages.py --check $(DEV)/holdfast
@@ -128,8 +130,11 @@ test-manual: deps-test dev ## run the commands of the README's tour and of the g
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
-	@scripts/list-skips.sh $(MAKE) --no-print-directory test-operations test-upgrade test-install test-systemd test-etcd-programs \
-	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities
+	@scripts/list-skips.sh $(MAKE) --no-print-directory test-rustdoc demo-elastic test-operations test-upgrade test-install test-systemd test-etcd-programs \
+	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities test-chaos-archive
+
+test-rustdoc: deps ## build the documentation of all crates, and fail on a warning
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
 test-operations: dev ## repeat and combine renewals, restores, restarts and runbooks: [FILTER=name]
 	@scripts/install-deps.sh test
@@ -184,12 +189,15 @@ test-chaos-secure: CHAOS := --secure --workload all --nodes 3 --time 2m --gap 50
 	--nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe
 test-chaos-entities: CHAOS := --secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10 \
 	--nemesis cut,kill,pause,member-cut,member-kill,member-pause,member-restart
+test-chaos-archive: CHAOS := --workload archive,moves --nodes 3 --partitions 2 --time 1m --rate 20 \
+	--nemesis cut,kill,pause,power,repository
 test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 test-chaos-secure: ## run all workloads under mixed faults for two minutes with TLS and authorization (skipped likewise)
 test-chaos-entities: ## kill, pause and cut off the members of entities and the controllers for a minute (skipped likewise)
+test-chaos-archive: ## move namespaces and restore them to random times under faults for a minute (skipped likewise)
 
 # An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
-test-chaos test-chaos-secure test-chaos-entities: deps
+test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: deps
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos; \
 	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen $(if $(filter --secure,$(CHAOS)),--lib); \

@@ -34,7 +34,6 @@ services:
     hostname: node-1
     environment:
       HOLDFAST_NODE_NAME: node-1
-      HOLDFAST_PARTITIONS: "3"
     ports: ["${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_PORT_1:-2379}:2379", "${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_HTTP_PORT_1:-2381}:2381"]
     volumes: ["node-1:/data"]
 

@@ -6,7 +6,7 @@
 #
 #   HOLDFAST_NODE_NAME    the node's name and advertised host name (default: the container's host name)
 #   HOLDFAST_JOIN         comma-separated peer addresses of the cluster to join
-#   HOLDFAST_PARTITIONS   number of partitions of a new cluster (default 3)
+#   HOLDFAST_PARTITIONS   a fixed number of partitions for a new cluster (default: 3, then automatic)
 #   HOLDFAST_SECTION_KEY  any other setting: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS
 set -euo pipefail
 

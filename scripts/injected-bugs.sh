@@ -49,6 +49,8 @@ for name in "${names[@]}"; do
         erased-by-omission | fence-ignored) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
         lease-*) tiers=("") workloads=(--workloads lease,moves) ;;
+        archive-gap-hidden) tiers=("") workloads=(--workloads archive --faults repository) ;;
+        time-not-carried) tiers=("") workloads=(--workloads archive --faults speed) ;;
         membership-spin) tiers=("") workloads=(--workloads moves) ;;
         entity-*) tiers=("") workloads=(--workloads entities) ;;
         restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;

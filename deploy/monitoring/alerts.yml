@@ -135,6 +135,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the snapshot repository."
           runbook_url: docs/operating/backup-restore.md#repository-errors
+      # Each node reports the lag of the whole archive, or 0 if the archive is off. A node that is cut off overstates it.
+      - alert: HoldfastLogArchiveLagging
+        expr: min by (cluster) (holdfast_log_archive_lag_seconds > 0) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log archive is {{ $value | humanizeDuration }} behind."
+          runbook_url: docs/operating/runbooks.md#lagging-log-archive
+      - alert: HoldfastLogArchiveGap
+        expr: sum by (cluster) (increase(holdfast_log_archive_gaps_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The log archive has a gap, so some times cannot be restored."
+          runbook_url: docs/operating/runbooks.md#gap-in-the-log-archive
 
   - name: holdfast-services
     rules:

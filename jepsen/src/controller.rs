@@ -167,6 +167,10 @@ impl Controller {
                 "SNAPSHOTS_FETCH_BYTES_MIN",
                 self.shape.fetch_bytes_min.to_string(),
             ),
+            ("SNAPSHOTS_ARCHIVE", self.shape.archive.to_string()),
+            ("SNAPSHOTS_ARCHIVE_INTERVAL_MS", "500".to_owned()),
+            // An outage of the repository of some seconds leaves a gap.
+            ("SNAPSHOTS_ARCHIVE_BACKLOG_BYTES", "10000".to_owned()),
             ("LOG_FORMAT", "json".to_owned()),
             ("LOG_LEVEL", "info,openraft=warn,node::request=debug".to_owned()),
         ];

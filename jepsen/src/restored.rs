@@ -1,4 +1,4 @@
-//! Restores a second cluster from a snapshot set of the cluster under test. It has one controller, runs in
+//! Restores a second cluster from the repository of the cluster under test. It has one controller, runs in
 //! the clients' network namespace and gets no faults.
 
 use std::io::ErrorKind;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use testkit::launch::{Process, Serve};
-use workload::snapshots::ClusterRestorer;
+use workload::snapshots::{ClusterRestorer, RestorePoint};
 
 use crate::controller::CLIENT_PORT;
 use crate::security::{self, Security};
@@ -38,8 +38,8 @@ pub struct RestoredCluster {
 
 #[async_trait]
 impl ClusterRestorer for RestoredCluster {
-    async fn restore_cluster(&self, set: u64) -> Result<String, String> {
-        tokio::task::block_in_place(|| self.begin(set)).map_err(|error| format!("{error:#}"))
+    async fn restore_cluster(&self, point: RestorePoint) -> Result<String, String> {
+        tokio::task::block_in_place(|| self.begin(point)).map_err(|error| format!("{error:#}"))
     }
 
     async fn stop_cluster(&self) {
@@ -49,23 +49,21 @@ impl ClusterRestorer for RestoredCluster {
 }
 
 impl RestoredCluster {
-    fn begin(&self, set: u64) -> Result<String> {
+    fn begin(&self, point: RestorePoint) -> Result<String> {
         self.kill()?;
         match std::fs::remove_dir_all(DATA_DIR) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context(DATA_DIR)?,
             _ => {}
         }
-        let set = set.to_string();
+        let point = match point {
+            RestorePoint::Set(set) => format!("--set={set}"),
+            RestorePoint::Time(time_ms) => {
+                let time = chrono::DateTime::from_timestamp_millis(time_ms as i64).context("invalid time")?;
+                format!("--to={}", time.format("%FT%T%.3f"))
+            }
+        };
         let binary = self.binary.to_string_lossy();
-        let mut restore = vec![
-            "restore",
-            "--from",
-            &self.url,
-            "--set",
-            &set,
-            "--data-dir",
-            DATA_DIR,
-        ];
+        let mut restore = vec!["restore", "--from", &self.url, &point, "--data-dir", DATA_DIR];
         let mut variables = Vec::new();
         if let Some(security) = &self.security {
             restore.extend(["--keyring", security::KEYRING]);

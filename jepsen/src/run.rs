@@ -76,6 +76,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let has_members = workloads.iter().any(|name| name == entities::NAME);
     let shape = ClusterShape {
         secure: options.secure,
+        archive: workloads.iter().any(|name| name == workload::archive::NAME),
         members: if has_members { entities::MEMBERS } else { 0 },
         ..ClusterShape::from_seed(&options.ground, seed)
     };
@@ -135,10 +136,10 @@ fn kinds(options: &Options, shape: &ClusterShape) -> Result<Vec<Box<dyn Nemesis>
     let known: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     let selected = options.nemeses(&known).map_err(|text| anyhow!(text))?;
     kinds.retain(|kind| selected.iter().any(|name| name == kind.name()));
-    // Without the snapshots workload, a repository fault can have no observable effect.
+    // Without a workload that uses it, a repository fault can have no observable effect.
     let workloads = options.workloads().map_err(|text| anyhow!(text))?;
     let has = |selected: &str| workloads.iter().any(|name| name == selected);
-    kinds.retain(|kind| has(SNAPSHOTS) || kind.name() != "repository");
+    kinds.retain(|kind| has(SNAPSHOTS) || shape.archive || kind.name() != "repository");
     kinds.retain(|kind| shape.members > 0 || !kind.name().starts_with(nemesis::entity_member::PREFIX));
     // A drain can leave partitions with fewer replicas, and then losing one is not survivable.
     let spare = shape.nodes >= REPLICAS && !has(MOVES);
@@ -156,8 +157,10 @@ impl Run {
         cluster: Option<&Cluster>,
     ) -> Result<Run> {
         let mut names = options.workloads().map_err(|text| anyhow!(text))?;
-        // The snapshots workload needs access to the repository for its final check, and `entities` needs hosts.
-        names.retain(|name| cluster.is_some() || (name != SNAPSHOTS && name != entities::NAME));
+        // Two workloads need access to the repository for their final checks, and `entities` needs hosts.
+        names.retain(|name| {
+            cluster.is_some() || ![SNAPSHOTS, workload::archive::NAME, entities::NAME].contains(&&**name)
+        });
         let env = Env {
             clock: Arc::new(SystemClock::default()),
             rng: Arc::new(SeededRng::new(seed)),
@@ -178,6 +181,10 @@ impl Run {
             store,
             site: ClientContext {
                 clock_lead_ms: Arc::default(),
+                clocks_may_jump: options
+                    .nemesis
+                    .iter()
+                    .any(|name| matches!(&**name, "clock" | "mixed" | "all")),
                 fault_free: false,
                 env,
                 endpoints,

@@ -22,6 +22,8 @@ pub struct ClusterShape {
     pub fetch_bytes_min: u64,
     /// Whether TLS and authorization are on.
     pub secure: bool,
+    /// Whether the logs are archived.
+    pub archive: bool,
     /// Number of hosts for members of the `entities` workload.
     pub members: usize,
 }
@@ -35,6 +37,7 @@ impl ClusterShape {
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             secure: false,
+            archive: false,
             members: 0,
         }
         .with_overrides(common)
@@ -53,6 +56,7 @@ impl ClusterShape {
             log_entries_kept: *rng.pick(&[0, log_entries / 5]),
             fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
             secure: false,
+            archive: false,
             members: 0,
         }
         .with_overrides(common)
@@ -78,6 +82,7 @@ impl fmt::Display for ClusterShape {
             log_entries_kept,
             fetch_bytes_min,
             secure,
+            archive: _,
             members: _,
         } = self;
         let secure = if *secure {

@@ -32,6 +32,15 @@ class MoveMethods(Transport):
         """Ends a move, which leaves its slots where they were."""
         return self._deduplicated("CancelSlotMove", pb.CancelSlotMoveRequest(id=move), pb.SlotMove)
 
+    def auto_partitioning(self) -> pb.AutoPartitioning:
+        """Returns whether splits and merges are automatic, and the assessment of each partition."""
+        return self._unary("GetAutoPartitioning", pb.GetAutoPartitioningRequest(), pb.AutoPartitioning)
+
+    def set_auto_partitioning(self, enabled: bool) -> pb.AutoPartitioning:
+        """Turns automatic splits and merges on or off. Moves in progress continue."""
+        request = pb.SetAutoPartitioningRequest(enabled=enabled)
+        return self._deduplicated("SetAutoPartitioning", request, pb.AutoPartitioning)
+
     def _move_slots(self, request: pb.MoveSlotsRequest) -> pb.SlotMove:
         if request.dry_run:
             return self._unary("MoveSlots", request, pb.SlotMove)

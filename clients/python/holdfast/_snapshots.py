@@ -63,6 +63,11 @@ class SnapshotMethods(Transport):
         request = pb.SnapshotSetRequest(set=set_id)
         return self._unary("Snapshots.GetSet", request, pb.SnapshotSet)
 
+    def list_restorable_times(self) -> pb.RestorableTimes:
+        """Returns the intervals to which the sets and the log archive can restore, oldest first."""
+        request = pb.ListRestorableTimesRequest()
+        return self._unary("Snapshots.ListRestorableTimes", request, pb.RestorableTimes)
+
     def pin_snapshot_set(self, set_id: int, pinned: bool = True) -> pb.SnapshotSet:
         """Exempts a set from retention, or ends the exemption."""
         request = pb.PinSnapshotSetRequest(set=set_id, pinned=pinned)
@@ -104,11 +109,16 @@ class SnapshotMethods(Transport):
         *,
         set_id: int = 0,
         until_ms: int = 0,
+        to_ms: int = 0,
+        to_revision: int = 0,
         repository: str = "",
         cluster_id: int = 0,
         dry_run: bool = False,
     ) -> Generator[pb.NamespaceRestore, None, None]:
         """Restores a namespace, or a service (`NAMESPACE/NAME`), under a new name and yields progress.
+
+        `to_ms` replays the archived log through a time (`2**64 - 1` for the latest), and `to_revision` up to
+        a revision. One that the archive does not cover raises `Kind.INVALID`.
 
         Iterate to the end: closing the generator aborts the restore. An interrupted restore is not retried.
         """
@@ -117,15 +127,22 @@ class SnapshotMethods(Transport):
             new_name=new_name,
             set=set_id,
             until_ms=until_ms,
+            to_ms=to_ms,
+            to_revision=to_revision,
             cluster_id=cluster_id,
             dry_run=dry_run,
         )
         setattr(request, "from", repository)
         rpc = "Snapshots.RestoreNamespace"
-        for progress in self._stream(rpc, request, pb.NamespaceRestore, Retry.NEVER, endless=True):
-            yield progress
-            if dry_run or progress.state == "done":
-                return
+        with closing(self._stream(rpc, request, pb.NamespaceRestore, Retry.NEVER, endless=True)) as updates:
+            for progress in updates:
+                # An older controller ignores the fields. Closing the stream aborts its restore.
+                if (to_ms or to_revision) and not progress.restored_to_ms:
+                    message = "the controller does not support to_ms and to_revision; upgrade the controllers"
+                    raise HoldfastError(Kind.UNSUPPORTED, rpc, message)
+                yield progress
+                if dry_run or progress.state == "done":
+                    return
 
     def import_namespace(self, step: pb.ImportNamespaceRequest) -> pb.ImportNamespaceResponse:
         """Applies one step of an import. A repeated step has no effect, so it is retried."""

@@ -196,7 +196,7 @@ class Transport(client.Client):
             self._find_live_endpoint(rpc)
         # Failover does not help if the time goes into the snapshot repository.
         uses_repository = rpc in ("Snapshots.ListSets", "Snapshots.GetSet", "Snapshots.PinSet")
-        uses_repository |= rpc.startswith("Backups.")
+        uses_repository |= rpc == "Snapshots.ListRestorableTimes" or rpc.startswith("Backups.")
         extra = [(FORCE_KEY, "true")] if force else []
         extra += [(SESSION_KEY, session)] if session else []
         limit = max(self.attempt_timeout, self.timeout / 2) if uses_repository else self.attempt_timeout

@@ -114,6 +114,14 @@ class ApiTest(unittest.TestCase):
         self.assert_fails(Kind.NOT_FOUND, self.client.delete_namespace, self.name)
         self.assert_fails(Kind.INVALID, self.client.delete_namespace, "default")
 
+    def test_auto_partitioning(self):
+        before = self.client.auto_partitioning()
+        self.addCleanup(self.client.set_auto_partitioning, before.enabled)
+        self.assertTrue(before.partitions)
+        for enabled in (True, False):
+            self.assertEqual(self.client.set_auto_partitioning(enabled).enabled, enabled)
+            self.assertEqual(self.client.auto_partitioning().enabled, enabled)
+
     def test_another_cluster_rejects_the_client(self):
         self.assertEqual(self.client.status().cluster_id, int(self.client._cluster, 16))
         self.client._cluster = "0000000000000001"
@@ -137,6 +145,8 @@ class ApiTest(unittest.TestCase):
         self.assert_fails(Kind.NOT_FOUND, list, client.verify_snapshot_set(job.set, partitions=[9999]))
         (planned,) = client.restore_namespace(self.name, copy, set_id=job.set, dry_run=True)
         self.assertEqual(planned.state, "found")
+        self.assertTrue(all(times.from_ms > 1 for times in client.list_restorable_times().intervals))
+        self.assert_fails(Kind.INVALID, list, client.restore_namespace(self.name, copy, to_ms=1))
         *_, restored = client.restore_namespace(self.name, copy, set_id=job.set)
         self.assertEqual(restored.state, "done")
         self.assertEqual([n.quota_bytes for n in client.namespaces() if n.name == copy], [1 << 20])

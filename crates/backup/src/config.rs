@@ -49,6 +49,15 @@ pub struct SnapshotsConfig {
     /// Encrypts new snapshots and backups with the first key of `auth.keyring`. Set it on all nodes. Encrypted ones
     /// can be read with their key whether or not this is set. Default: false.
     pub encrypt: bool,
+    /// Archives the committed Raft logs to the repository, so that the cluster can be restored to any time since a set.
+    /// Set it on all nodes. Default: false.
+    pub archive: bool,
+    /// Interval at which each partition's log is archived, in milliseconds, from 100 to 600000. The loss of the whole
+    /// cluster loses about that much time. A lower value causes more repository requests. Default: 5000.
+    pub archive_interval_ms: u64,
+    /// Size up to which a replica keeps its log while that cannot be archived, in bytes. Beyond it, or when the disk runs
+    /// low, the log is purged and the archive has a gap. Default: 1073741824 (1 GiB).
+    pub archive_backlog_bytes: u64,
 }
 
 impl Default for SnapshotsConfig {
@@ -64,6 +73,9 @@ impl Default for SnapshotsConfig {
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             retry_budget_ms: defaults.retry_budget_ms,
             encrypt: false,
+            archive: false,
+            archive_interval_ms: 5000,
+            archive_backlog_bytes: 1 << 30,
         }
     }
 }
@@ -98,6 +110,10 @@ impl SnapshotsConfig {
                     format!("must satisfy 1 <= min <= max <= {limit}, got min {min} and max {max}"),
                 ));
             }
+        }
+        if !(100..=600_000).contains(&self.archive_interval_ms) {
+            let text = format!("must be between 100 and 600000, got {}", self.archive_interval_ms);
+            errors.push(("archive_interval_ms", text));
         }
         if self.keep_last == 0 {
             errors.push(("keep_last", "must be at least 1".to_owned()));

@@ -3,6 +3,7 @@
 //! - `service`: the `holdfast.v1.Snapshots` API.
 //! - `coordinator`: on the meta leader, assigns partitions to nodes, publishes sets and applies retention.
 //! - `snapshotter`: on every node, exports the assigned partitions to the repository.
+//! - `archiver`: on every node, uploads the committed Raft logs, from which a restore can go beyond a set.
 //! - [`restore`]: builds a new cluster, or one namespace, from a set.
 //! - `access`: copies the users, roles and secrets of a restored namespace.
 //! - `backups`: the `holdfast.v1.Backups` API, for the data of services.
@@ -10,6 +11,7 @@
 //! The repository format and its permits are in crate `snapshot`.
 
 mod access;
+mod archiver;
 mod backups;
 pub mod config;
 mod coordinator;
@@ -78,6 +80,7 @@ pub fn register(
     });
     registry.hooks(hooks.clone());
     registry.state_source(hooks);
+    archiver::register(registry, settings, snapshotter.as_ref());
     registry.grpc(service::server(
         auth.clone(),
         shared.clone(),

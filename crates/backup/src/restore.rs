@@ -1,10 +1,11 @@
-//! Restores a cluster, a namespace or a service from a snapshot set.
+//! Restores a cluster, a namespace or a service from a snapshot set, and from the log archive to a later time.
 //!
 //! A cluster restore runs offline, because the old cluster may no longer exist. It produces the data
 //! directory of a cleanly stopped node that holds the only replica of every partition. That node starts
 //! normally and others join it, so the server needs no restore mode.
 //!
 //! - `source` selects the set and reads its manifests.
+//! - `timeline` tells which times can be restored, `replay` applies the archived log, and `revision` searches it.
 //! - `cluster` creates the directory. `machine::restore` computes the changes that fence off the old cluster,
 //!   and `raft::GroupBootstrap` starts each new Raft group.
 //! - `partition` downloads and installs each partition.
@@ -25,7 +26,10 @@ pub mod import;
 mod namespace;
 mod partition;
 pub mod recover;
+mod replay;
+mod revision;
 mod source;
+mod timeline;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -36,10 +40,15 @@ use node::StartError;
 use node::identity::Identity;
 use types::{ClusterId, PartitionId};
 
-pub use namespace::{DesiredService, FetchedNamespace, fetch};
+pub(crate) use namespace::fetch;
+pub use namespace::{DesiredService, FetchedNamespace};
+pub(crate) use replay::Workspace;
 pub use snapshot::{Cause, Keys};
 pub use source::{NamespaceLocation, NamespaceRevision, RestoreSource, SetContents, SetSelector};
+pub(crate) use timeline::{Timeline, Window, covered_until_ms, owners};
+pub use timeline::{first_second_ms, last_second_ms};
 
+use cluster::MapSource;
 use partition::ClusterRestore;
 
 /// Why a restore failed.
@@ -64,6 +73,9 @@ pub enum RestoreError {
         /// A description of what is missing.
         what: String,
     },
+    /// The archived log is corrupt, or needs a newer build.
+    #[error("cannot replay the log archive")]
+    Archive(#[source] snapshot::Error),
     /// The set is corrupt, incomplete or in an unsupported format.
     #[error("set {set} cannot be restored")]
     UnusableSet {
@@ -73,6 +85,14 @@ pub enum RestoreError {
         before: Option<u64>,
         /// The cause, which names the affected object.
         source: snapshot::Error,
+    },
+    /// The log archive does not cover the requested time or revision.
+    #[error("{requested} cannot be restored; {}", describe_nearest(nearest))]
+    NotCovered {
+        /// The time or the revision.
+        requested: String,
+        /// The nearest earlier and later ones that can be restored, if there are any.
+        nearest: Vec<String>,
     },
     /// The new cluster cannot be planned.
     #[error(transparent)]
@@ -98,6 +118,14 @@ pub enum RestoreError {
     },
 }
 
+fn describe_nearest(nearest: &[String]) -> String {
+    match nearest {
+        [] => "the log archive continues no snapshot set; it needs `snapshots.archive`".to_owned(),
+        [only] => format!("the nearest that can is {only}"),
+        all => format!("the nearest that can are {}", all.join(" and ")),
+    }
+}
+
 fn join_ids(clusters: &[ClusterId]) -> String {
     let names: Vec<String> = clusters.iter().map(ClusterId::to_string).collect();
     names.join(", ")
@@ -111,15 +139,21 @@ pub fn restore<'a>(
     host: &'a Host,
     fetched: &'a Arc<AtomicU64>,
 ) -> BoxFuture<'a, Result<Identity, RestoreError>> {
-    let fill = move |cluster| async move {
+    let fill = move |cluster: cluster::NewCluster| async move {
         let restore = ClusterRestore::new(source, &cluster, fetched.clone());
-        restore.restore_all(source.ids().collect()).await
+        let partitions = cluster
+            .plan
+            .replicas()
+            .map(|(partition, _)| (partition, partition));
+        restore.restore_all(partitions.collect()).await
     };
     let contents = source.contents();
+    let replayed = contents.restored_to_ms.map(timeline::format_time);
+    let replayed = replayed.map_or_else(String::new, |time| format!(", replayed through {time}"));
     let origin = cluster::Origin {
         command: "holdfast restore",
         source: format!(
-            "set {} of cluster {}",
+            "set {} of cluster {}{replayed}",
             contents.set,
             ClusterId(contents.cluster_id)
         ),
@@ -127,7 +161,7 @@ pub fn restore<'a>(
     };
     Box::pin(cluster::create(
         host,
-        source.map().clone(),
+        MapSource::Set(source),
         origin,
         source.size_bytes(),
         fill,

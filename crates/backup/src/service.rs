@@ -12,6 +12,7 @@ mod limits;
 mod restore;
 mod schedule;
 mod set;
+pub(crate) mod times;
 mod verify;
 
 use std::sync::Arc;
@@ -128,6 +129,13 @@ impl Snapshots for Service {
         _: Request<v1::ListSnapshotSetsRequest>,
     ) -> RpcResult<v1::ListSnapshotSetsResponse> {
         set::list(self).await.map(Response::new)
+    }
+
+    async fn list_restorable_times(
+        &self,
+        _: Request<v1::ListRestorableTimesRequest>,
+    ) -> RpcResult<v1::RestorableTimes> {
+        times::list(self).await.map(Response::new)
     }
 
     async fn get_set(&self, request: Request<v1::SnapshotSetRequest>) -> RpcResult<v1::SnapshotSet> {

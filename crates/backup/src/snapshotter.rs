@@ -63,6 +63,8 @@ pub struct Snapshotter {
     /// Has the keyring in use, which changes without a restart.
     auth: Weak<auth::Store>,
     encrypts: bool,
+    pub(crate) archives: bool,
+    pub(crate) slow_listing: crate::service::times::ListingCache,
     pub(crate) shared: Arc<Shared>,
     cluster: ClusterId,
     env: Env,
@@ -111,6 +113,8 @@ impl Snapshotter {
             settings,
             auth,
             encrypts: snapshots.encrypt,
+            archives: snapshots.archive,
+            slow_listing: Default::default(),
             cluster,
             env: env.clone(),
             store,

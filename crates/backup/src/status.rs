@@ -33,6 +33,8 @@ pub fn restore_status(error: RestoreError) -> Status {
             let before = before.map_or(String::new(), |set| format!("; try the previous set, {set}"));
             Status::new(status.code(), format!("{text}: {}{before}", status.message()))
         }
+        RestoreError::Archive(source) => Status::data_loss(format!("{text}: {source}")),
+        RestoreError::NotCovered { .. } => Status::out_of_range(text),
         RestoreError::Plan(_) | RestoreError::InsufficientSpace { .. } => Status::failed_precondition(text),
         RestoreError::Directory(source) => Status::internal(format!("{text}: {source}")),
         RestoreError::Disk { source, .. } => Status::internal(format!("{text}: {source}")),

@@ -1,10 +1,11 @@
 //! Cluster management: the `holdfast.v1.Cluster` service, and the reconcilers behind it. The leader of each
 //! partition changes its Raft membership, compares its replicas and moves its slots. The leader of the meta partition plans
-//! the placement of replicas and leaders and raises the cluster version. Every node scrubs its own stores.
+//! the placement of replicas and leaders, decides on splits and merges, and raises the cluster version. Every node scrubs its own stores.
 //!
 //! Each reconcile pass starts from the cluster map and the observed state, so nothing here must survive a
 //! restart.
 
+mod balancer;
 mod consistency;
 mod diagnostics;
 mod membership;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use node::Registry;
 
+pub use balancer::BalancerConfig;
 use consistency::compare;
 pub use diagnostics::register_diagnostics;
 pub use observe::observed;
@@ -27,14 +29,15 @@ use placement::{LeaderMove, balance_once};
 pub use service::namespace::namespace_stats;
 
 /// Registers the service and the reconcilers.
-pub fn register(registry: &mut Registry<'_>) {
+pub fn register(registry: &mut Registry<'_>, settings: &BalancerConfig) {
     let core = registry.core;
     let limits = &registry.config.limits;
-    registry.grpc(service::server(core.clone()));
+    let balancer = balancer::register(registry, settings);
+    registry.grpc(service::server(core.clone(), balancer.clone()));
     statistics::register(registry);
     moves::register(registry);
     registry.task(membership::run(core.clone()));
-    registry.task(placement::run(core.clone()));
+    registry.task(placement::run(core.clone(), balancer));
     registry.task(consistency::run(
         core.clone(),
         Duration::from_millis(limits.compare_replicas_ms),

@@ -87,7 +87,7 @@ pub(crate) fn move_change(change: MoveChange) -> Change {
     Change::Moves(MoveCommand { change: Some(change) })
 }
 
-async fn propose_change(core: &Core, change: MoveChange) -> Result<Reply, ServerError> {
+pub(crate) async fn propose_change(core: &Core, change: MoveChange) -> Result<Reply, ServerError> {
     let command = meta_command(move_change(change));
     let proposed = core.propose(PartitionId::META, command).await?;
     core.refresh_map()?;
@@ -166,12 +166,14 @@ async fn run(mover: Arc<Mover>) {
         }
         empty_since.retain(|partition, _| empty.contains(partition));
         for partition in empty {
-            if empty_since
+            let empty_for = empty_since
                 .entry(partition)
                 .or_insert_with(Instant::now)
-                .elapsed()
-                >= RETIRE_GRACE
-            {
+                .elapsed();
+            let is_needed = core
+                .hooks()
+                .any(|hooks| hooks.delays_retirement(partition, empty_for));
+            if empty_for >= RETIRE_GRACE && !is_needed {
                 tasks.spawn(Work::Retire(partition), retire(core.clone(), partition));
             }
         }

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use types::limits::REPLICATION_FACTOR;
 use types::{NodeId, PartitionId};
 
+use crate::balancer::Balancer;
 use crate::observed;
 
 /// Interval between passes while replicas or leaders are moving.
@@ -71,7 +72,7 @@ pub struct LeaderMove {
 }
 
 /// Runs the reconciler. Never returns.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>) {
     let mut changed = core.map_changed();
     let mut timers = SurplusTimers::default();
     loop {
@@ -80,7 +81,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         if !leads {
             timers = SurplusTimers::default();
         }
-        let busy = leads && reconcile(&core, &mut timers).await;
+        let busy = leads && reconcile(&core, &balancer, &mut timers).await;
         tokio::select! {
             _ = changed.changed(), if leads && !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
             () = core.leadership_changed().notified(), if !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
@@ -90,7 +91,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// Runs one reconcile pass. Returns whether replicas or leaders are still moving.
-async fn reconcile(core: &Arc<Core>, timers: &mut SurplusTimers) -> bool {
+async fn reconcile(core: &Arc<Core>, balancer: &Balancer, timers: &mut SurplusTimers) -> bool {
     if core.refresh_map().is_err() {
         return false;
     }
@@ -104,6 +105,7 @@ async fn reconcile(core: &Arc<Core>, timers: &mut SurplusTimers) -> bool {
     let frozen = core.map().cluster.as_ref().is_some_and(|cluster| cluster.frozen);
     let mut observed_state = observed(&reports);
     observed_state.surplus_expired = timers.expired(&map);
+    observed_state.busy = balancer.busy_partitions();
     let unsettled = map.partitions.iter().any(|partition| {
         let group = observed_state.partitions.get(&PartitionId(partition.id));
         partition.is_moving()
@@ -233,7 +235,9 @@ pub async fn balance_once(core: &Core, dry_run: bool) -> Vec<LeaderMove> {
         ignore_pins: true,
         ..PlacementPolicy::default()
     };
-    let plan = plan_leaders(&core.map(), &observed(&reports), &policy);
+    let mut state = observed(&reports);
+    state.busy = crate::balancer::busy_now(core).await;
+    let plan = plan_leaders(&core.map(), &state, &policy);
     if dry_run {
         return plan
             .into_iter()

@@ -20,6 +20,8 @@ use proto::v1::cluster_server::{Cluster, ClusterServer};
 use tonic::{Request, Response};
 use types::PartitionId;
 
+use crate::balancer::Balancer;
+
 /// Maximum size of a request to this service.
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
 
@@ -27,12 +29,14 @@ const MAX_REQUEST_BYTES: usize = 64 * 1024;
 #[derive(Clone)]
 pub struct ClusterService {
     meta: MetaWriter,
+    balancer: Arc<Balancer>,
 }
 
 /// Creates the gRPC server for the client port.
-pub fn server(core: Arc<Core>) -> ClusterServer<ClusterService> {
+pub(crate) fn server(core: Arc<Core>, balancer: Arc<Balancer>) -> ClusterServer<ClusterService> {
     ClusterServer::new(ClusterService {
         meta: MetaWriter { core },
+        balancer,
     })
     .max_decoding_message_size(MAX_REQUEST_BYTES)
 }
@@ -127,6 +131,22 @@ impl Cluster for ClusterService {
 
     async fn cancel_slot_move(&self, request: Request<v1::CancelSlotMoveRequest>) -> RpcResult<v1::SlotMove> {
         into_rpc_result(moves::cancel(&self.meta, request.into_inner()).await)
+    }
+
+    async fn get_auto_partitioning(
+        &self,
+        _: Request<v1::GetAutoPartitioningRequest>,
+    ) -> RpcResult<v1::AutoPartitioning> {
+        self.meta.core.read_map().await?;
+        Ok(Response::new(self.balancer.describe(&self.meta.core).await))
+    }
+
+    async fn set_auto_partitioning(
+        &self,
+        request: Request<v1::SetAutoPartitioningRequest>,
+    ) -> RpcResult<v1::AutoPartitioning> {
+        moves::set_automatic(&self.meta, request.into_inner()).await?;
+        Ok(Response::new(self.balancer.describe(&self.meta.core).await))
     }
 
     async fn drain_node(&self, request: Request<v1::NodeRequest>) -> RpcResult<Self::DrainNodeStream> {

@@ -217,6 +217,26 @@ pub fn timestamp(text: &str) -> Result<u64, String> {
     parse().ok_or_else(|| format!("{text:?} is not a UTC time such as 2026-03-01T12:30"))
 }
 
+/// Parses the target of a point-in-time restore: a [`timestamp`], a time in RFC 3339 format, which may have a
+/// fraction and an offset, or `latest`, which becomes `u64::MAX`.
+pub fn point_in_time(text: &str) -> Result<u64, String> {
+    if text == "latest" {
+        return Ok(u64::MAX);
+    }
+    timestamp(text).or_else(|error| {
+        let parse = chrono::DateTime::parse_from_rfc3339;
+        let time = parse(text)
+            .or_else(|_| parse(&format!("{text}Z")))
+            .map_err(|_| &error)?;
+        let time_ms = u64::try_from(time.timestamp_millis()).map_err(|_| &error)?;
+        Ok(if text.contains('.') {
+            time_ms.max(1)
+        } else {
+            time_ms + 999
+        })
+    })
+}
+
 /// Parses `NAME=VALUE`.
 pub fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {

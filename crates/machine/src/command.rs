@@ -72,7 +72,7 @@ pub struct Batch {
     /// The partition clock as read by the leader, in milliseconds. `apply` never lets it go backwards.
     #[prost(uint64, tag = "2")]
     pub clock_ms: u64,
-    /// The leader's wall clock, in milliseconds since the Unix epoch. No timeout depends on it.
+    /// The cluster's time at the leader, in milliseconds since the Unix epoch. No timeout depends on it.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
     /// Applied in order.

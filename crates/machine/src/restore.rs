@@ -54,7 +54,7 @@ const KEY_SPACES_PER_SECOND: u64 = 2;
 /// Maximum number of ancestors that a cluster remembers.
 const MAX_ANCESTORS: usize = 64;
 /// The first node of the new cluster.
-const FIRST_NODE: NodeId = NodeId(1);
+pub const FIRST_NODE: NodeId = NodeId(1);
 
 /// What distinguishes one restore from another.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -142,7 +142,12 @@ pub struct SlotCopy {
     scan: RangeScan,
     changed: BTreeSet<Bytes>,
     changed_bytes: usize,
+    /// Whether steps are small, so that each delays the partitions' other requests only briefly.
+    pub is_throttled: bool,
 }
+
+/// How much smaller a throttled step is.
+const THROTTLED_STEP_DIVISOR: usize = 8;
 
 impl SlotCopy {
     /// Starts at the first record.
@@ -151,6 +156,7 @@ impl SlotCopy {
             scan: RangeScan::starting_at(slots, &Bytes::new()),
             changed: BTreeSet::new(),
             changed_bytes: 0,
+            is_throttled: false,
         }
     }
 
@@ -180,7 +186,12 @@ impl SlotCopy {
     /// Returns the next records. Changed ones get half of the step while there are others, so that neither starves.
     pub fn step(&mut self, view: &dyn View) -> Result<Vec<RawRecord>, ViewError> {
         let mut records = Vec::new();
-        let mut share = Share::new(if self.has_scanned() { 1 } else { 2 });
+        let whole = if self.is_throttled {
+            THROTTLED_STEP_DIVISOR
+        } else {
+            1
+        };
+        let mut share = Share::new(if self.has_scanned() { whole } else { 2 * whole });
         while let Some(key) = self.changed.pop_first() {
             self.changed_bytes -= key.len();
             let value = view.get(&key)?;
@@ -188,7 +199,7 @@ impl SlotCopy {
                 break;
             }
         }
-        let mut share = Share::new(if records.is_empty() { 1 } else { 2 });
+        let mut share = Share::new(if records.is_empty() { whole } else { 2 * whole });
         self.scan.advance(view, &mut |key, value| {
             let record = RawRecord {
                 key: Bytes::copy_from_slice(key),

@@ -24,7 +24,7 @@ use std::time::Duration;
 use env::Env;
 use futures::StreamExt;
 use machine::outcome::RefusalKind;
-use machine::record::meta::{Bootstrap, Change, NodeState};
+use machine::record::meta::{Bootstrap, Change, MoveChange, MoveCommand, NodeState};
 use proto::peer::JoinRequest;
 use storage::{OpenError, Stores};
 use tokio_util::sync::CancellationToken;
@@ -138,7 +138,7 @@ pub(crate) async fn open_replicas(
         .map(|(node, address)| address_only_peer(node, address));
     core.raft().set_peers(peers.collect(), Vec::new());
     let meta = match (&first, replicas.remove(&PartitionId::META)) {
-        (Some(FirstStart::Bootstrap { .. }), _) => {
+        (Some(FirstStart::Bootstrap(_)), _) => {
             core.raft()
                 .bootstrap(PartitionId::META, BOOTSTRAP_REPLICA)
                 .await?;
@@ -389,7 +389,8 @@ async fn register_with_cluster(core: &Arc<Core>, data: &DataDir, local: &LocalNo
         core.fatal(&error.to_string());
         None
     });
-    if let Some(FirstStart::Bootstrap { partitions }) = first {
+    if let Some(FirstStart::Bootstrap(partitioning)) = first {
+        let partitions = partitioning.partitions;
         let bootstrap = Bootstrap {
             cluster_id: local.identity.cluster.0,
             partitions,
@@ -397,6 +398,16 @@ async fn register_with_cluster(core: &Arc<Core>, data: &DataDir, local: &LocalNo
             version: types::epoch::CLUSTER_VERSION.0,
         };
         propose_with_retry(core, Change::Bootstrap(bootstrap), "bootstrap the cluster").await;
+        if partitioning.is_automatic {
+            let _ = core.refresh_map();
+            let change = Some(MoveChange::SetAutomatic(true));
+            propose_with_retry(
+                core,
+                Change::Moves(MoveCommand { change }),
+                "turn on the balancer",
+            )
+            .await;
+        }
         tracing::info!(cluster = %local.identity.cluster, partitions, "bootstrapped the cluster");
     }
     // The peer addresses received at the join are needed until the local map is recent enough to list this
@@ -412,7 +423,7 @@ async fn register_with_cluster(core: &Arc<Core>, data: &DataDir, local: &LocalNo
     {
         tracing::error!(%error, "failed to remove the first-start marker");
     }
-    if !matches!(first, Some(FirstStart::Bootstrap { .. })) {
+    if !matches!(first, Some(FirstStart::Bootstrap(_))) {
         propose_with_retry(
             core,
             Change::NodeStarted(node_record(local)),

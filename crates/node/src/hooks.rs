@@ -38,6 +38,16 @@ pub trait Hooks: Send + Sync {
     /// not called if the map has only gained key spaces.
     fn map_changed(&self, _key_spaces: &NamespaceIds) {}
 
+    /// The entries of a partition's log that the feature still needs. At most one feature may hold any.
+    fn log_hold(&self, _partition: PartitionId) -> Option<raft::LogHold> {
+        None
+    }
+
+    /// Whether the feature still needs a partition that has had no slots for `empty_for`. It must not do so for ever.
+    fn delays_retirement(&self, _partition: PartitionId, _empty_for: std::time::Duration) -> bool {
+        false
+    }
+
     /// Fills in the feature's fields of this node's status report.
     fn report(&self, _report: &mut NodeReport) {}
 
@@ -46,6 +56,11 @@ pub trait Hooks: Send + Sync {
 
     /// Returns the problems that the cluster status should list, given the reports of all reachable nodes.
     fn problems(&self, _reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Like [`Hooks::problems`], for advice that does not make the cluster unhealthy.
+    fn notices(&self, _reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
         Vec::new()
     }
 

@@ -122,14 +122,38 @@ pub struct Identity {
     pub incarnation: Incarnation,
 }
 
+/// The data partitions of a new cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Partitioning {
+    /// Their initial number.
+    pub partitions: u32,
+    /// Whether the balancer splits and merges them.
+    pub is_automatic: bool,
+}
+
+impl Partitioning {
+    /// A number that stays until an operator changes it.
+    pub fn fixed(partitions: u32) -> Partitioning {
+        Partitioning {
+            partitions,
+            is_automatic: false,
+        }
+    }
+
+    /// The number that an operator has `named`, or else an `initial` one that the balancer may change.
+    pub fn named_or(named: Option<u32>, initial: u32) -> Partitioning {
+        Partitioning {
+            partitions: named.unwrap_or(initial),
+            is_automatic: named.is_none(),
+        }
+    }
+}
+
 /// The pending work of a node's first start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FirstStart {
     /// Bootstrap a new cluster.
-    Bootstrap {
-        /// Number of partitions, excluding the meta partition.
-        partitions: u32,
-    },
+    Bootstrap(Partitioning),
     /// Open the assigned meta replica and wait for the cluster map.
     Join {
         /// The meta replica assigned at the join.
@@ -220,7 +244,12 @@ impl DataDir {
         }
         let mut record = Record::new("first");
         match first {
-            FirstStart::Bootstrap { partitions } => record.set("found", partitions),
+            FirstStart::Bootstrap(partitioning) => {
+                record.set("found", partitioning.partitions);
+                if partitioning.is_automatic {
+                    record.set("automatic", 1);
+                }
+            }
             FirstStart::Join { replica, peers } => {
                 record.set("open", replica);
                 for (node, address) in peers {
@@ -258,9 +287,10 @@ impl DataDir {
             return Ok(None);
         };
         if record.has("found") {
-            return Ok(Some(FirstStart::Bootstrap {
+            return Ok(Some(FirstStart::Bootstrap(Partitioning {
                 partitions: record.number_as("found", 10)?,
-            }));
+                is_automatic: record.has("automatic"),
+            })));
         }
         Ok(Some(FirstStart::Join {
             replica: ReplicaId(record.number("open", 10)?),

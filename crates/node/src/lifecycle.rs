@@ -28,7 +28,7 @@ use crate::disk_guard::DiskGuard;
 use crate::exporter::Exporter;
 use crate::host::Host;
 use crate::http::{Introspection, RunningState, Startup, StartupPhase};
-use crate::identity::{DataDir, FirstStart, Identity};
+use crate::identity::{DataDir, FirstStart, Identity, Partitioning};
 use crate::listener::RaftListener;
 use crate::metrics::Metrics;
 use crate::peer_handler::PeerHandler;
@@ -42,7 +42,8 @@ use crate::{bootstrap, disk_guard, fd_limit, handover, locate, peers, replicas};
 pub type Features<'a> = Box<dyn FnOnce(&mut Registry<'_>) + Send + 'a>;
 
 /// Writes the identity of a new cluster's first node. The node bootstraps the cluster when it first starts.
-pub fn init(config: &Config, partitions: u32, host: &Host) -> Result<Identity, StartError> {
+pub fn init(config: &Config, partitioning: Partitioning, host: &Host) -> Result<Identity, StartError> {
+    let partitions = partitioning.partitions;
     let errors = validate(config);
     if !errors.is_empty() {
         return Err(StartError::Config(errors));
@@ -64,7 +65,7 @@ pub fn init(config: &Config, partitions: u32, host: &Host) -> Result<Identity, S
         node: NodeId(1),
         incarnation: Incarnation(env.rng.nonzero()),
     };
-    data.create(&identity, &FirstStart::Bootstrap { partitions })?;
+    data.create(&identity, &FirstStart::Bootstrap(partitioning))?;
     Ok(identity)
 }
 

@@ -48,6 +48,8 @@ pub struct Metrics {
     pub consistency_checks: Counter,
     /// Revisions applied by local replicas, whether leaders or not.
     pub revisions: AtomicU64,
+    /// The commands that this node has logged as a leader since the balancer's last sample, by hash slot.
+    pub slot_writes: Vec<AtomicU64>,
     /// Recent commit latencies.
     pub recent_commits: LatencyWindow,
     /// The slowest log sync that a reader other than the exporter has seen since the last scrape.
@@ -70,6 +72,7 @@ impl Default for Metrics {
             damaged_replicas: Counter::default(),
             consistency_checks: Counter::default(),
             revisions: AtomicU64::default(),
+            slot_writes: (0..types::id::SLOTS).map(|_| AtomicU64::default()).collect(),
             recent_commits: LatencyWindow::default(),
             requests_failed: Family::default(),
             commit_seconds: Family::new_with_constructor(commit_histogram as fn() -> Histogram),
@@ -134,6 +137,13 @@ impl Metrics {
                 partition: partition.0,
             })
             .observe(latency.as_secs_f64());
+    }
+
+    /// Counts a command that this node logs as the leader, if it belongs to a hash slot.
+    pub(crate) fn count_write(&self, slot: u32) {
+        if let Some(writes) = self.slot_writes.get(slot as usize) {
+            writes.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Removes the series of a retired partition.

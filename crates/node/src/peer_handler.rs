@@ -129,6 +129,11 @@ impl raft::RequestHandler for PeerHandler {
         core.map_or(ClusterVersion::default(), |core| core.map().version())
     }
 
+    fn log_hold(&self, partition: PartitionId) -> Option<raft::LogHold> {
+        let core = self.core.upgrade()?;
+        core.hooks().find_map(|hooks| hooks.log_hold(partition))
+    }
+
     fn offer(&self, partition: PartitionId) -> Option<raft::SnapshotOffer> {
         self.state_source.as_ref()?.offer(partition)
     }

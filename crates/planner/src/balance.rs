@@ -1,4 +1,5 @@
 //! Leader balancing: greedily picks leadership transfers until all nodes lead about equally many partitions.
+//! Busy partitions are spread first, then data partitions, and then all of them.
 //!
 //! Invariant: the target of a transfer is a caught-up voter on a live, active node that is eligible to lead.
 //! Each transfer either reduces the imbalance or moves a leader off an ineligible node. Checked in
@@ -32,6 +33,20 @@ pub struct LeaderTransfer {
     pub reason: &'static str,
 }
 
+/// The numbers of busy partitions, of data partitions and of all partitions, in the order of their importance.
+type Counts = [isize; 3];
+
+fn counts_of(partition: PartitionId, observed: &ObservedCluster) -> Counts {
+    let is_busy = observed.busy.contains(&partition);
+    [is_busy.into(), (partition != PartitionId::META).into(), 1]
+}
+
+fn add(total: &mut Counts, counts: Counts, sign: isize) {
+    for (total, count) in total.iter_mut().zip(counts) {
+        *total += sign * count;
+    }
+}
+
 /// Plans at most `policy.transfers` leadership transfers.
 pub fn plan_leaders(
     map: &ClusterMap,
@@ -45,9 +60,9 @@ pub fn plan_leaders(
         }
     }
     let mut load = eligible_nodes(map, observed);
-    for leader in leaders.values() {
-        if let Some(count) = load.get_mut(leader) {
-            *count += 1;
+    for (partition, leader) in &leaders {
+        if let Some(total) = load.get_mut(leader) {
+            add(total, counts_of(*partition, observed), 1);
         }
     }
     let mut plan = Vec::new();
@@ -55,10 +70,11 @@ pub fn plan_leaders(
         let Some(transfer) = best_transfer(map, observed, policy, &leaders, &load) else {
             break;
         };
-        if let Some(count) = load.get_mut(&transfer.from) {
-            *count -= 1;
+        let counts = counts_of(transfer.partition, observed);
+        if let Some(total) = load.get_mut(&transfer.from) {
+            add(total, counts, -1);
         }
-        *load.entry(transfer.to).or_default() += 1;
+        add(load.entry(transfer.to).or_default(), counts, 1);
         leaders.insert(transfer.partition, transfer.to);
         plan.push(transfer);
     }
@@ -66,13 +82,13 @@ pub fn plan_leaders(
 }
 
 /// Returns the nodes that are eligible to lead, each with a leader count of zero.
-fn eligible_nodes(map: &ClusterMap, observed: &ObservedCluster) -> BTreeMap<NodeId, usize> {
+pub(crate) fn eligible_nodes(map: &ClusterMap, observed: &ObservedCluster) -> BTreeMap<NodeId, Counts> {
     map.nodes
         .iter()
         .filter(|node| node.state == NodeState::Active as i32)
         .map(|node| NodeId(node.id))
         .filter(|node| observed.alive.contains(node) && !observed.avoid_leaders.contains(node))
-        .map(|node| (node, 0))
+        .map(|node| (node, Counts::default()))
         .collect()
 }
 
@@ -83,9 +99,9 @@ fn best_transfer(
     observed: &ObservedCluster,
     policy: &PlacementPolicy,
     leaders: &BTreeMap<PartitionId, NodeId>,
-    load: &BTreeMap<NodeId, usize>,
+    load: &BTreeMap<NodeId, Counts>,
 ) -> Option<LeaderTransfer> {
-    let mut best: Option<(usize, LeaderTransfer)> = None;
+    let mut best: Option<(Counts, LeaderTransfer)> = None;
     for partition in &map.partitions {
         let id = PartitionId(partition.id);
         let Some(from) = leaders.get(&id).copied() else {
@@ -96,10 +112,20 @@ fn best_transfer(
             continue;
         };
         let (gain, reason) = match load.get(&from) {
-            None => (usize::MAX - load[&to], "node is not eligible to lead"),
-            Some(count) if *count >= load[&to] + 2 => (count - load[&to], "leader imbalance"),
-            Some(_) => continue,
+            None => (
+                load[&to].map(|count| isize::MAX - count),
+                "node is not eligible to lead",
+            ),
+            Some(total) => {
+                // The transfer lowers each sum of squared counts by twice this.
+                let counts = counts_of(id, observed);
+                let gain = std::array::from_fn(|tier| counts[tier] * (total[tier] - load[&to][tier] - 1));
+                (gain, "leader imbalance")
+            }
         };
+        if gain <= Counts::default() {
+            continue;
+        }
         if best.as_ref().is_none_or(|(best_gain, _)| gain > *best_gain) {
             best = Some((
                 gain,
@@ -121,17 +147,19 @@ fn transfer_target(
     observed: &ObservedCluster,
     from: NodeId,
     pin: Option<NodeId>,
-    load: &BTreeMap<NodeId, usize>,
+    load: &BTreeMap<NodeId, Counts>,
 ) -> Option<(NodeId, ReplicaId)> {
     if pin == Some(from) && load.contains_key(&from) {
         return None;
     }
     let group = observed.partitions.get(&PartitionId(partition.id))?;
+    let counts = counts_of(PartitionId(partition.id), observed);
+    let relevant = |node: &NodeId| -> Counts { std::array::from_fn(|tier| counts[tier] * load[node][tier]) };
     partition
         .replicas
         .iter()
         .map(|replica| (NodeId(replica.node), ReplicaId(replica.id)))
         .filter(|(node, _)| *node != from && load.contains_key(node))
         .filter(|(_, replica)| group.voters.contains(replica) && group.caught_up.contains(replica))
-        .min_by_key(|(node, _)| (pin != Some(*node), load[node], *node))
+        .min_by_key(|(node, _)| (pin != Some(*node), relevant(node), *node))
 }

@@ -34,6 +34,8 @@ pub struct ObservedCluster {
     /// Partitions whose surplus voter has outlasted its grace period and may be removed. The grace period
     /// gives an operator who added a voter time to remove another.
     pub surplus_expired: BTreeSet<PartitionId>,
+    /// Partitions with a large share of the writes. Known only while partitions are split and merged automatically.
+    pub busy: BTreeSet<PartitionId>,
 }
 
 /// Settings for replica placement and leader balancing.

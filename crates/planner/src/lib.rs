@@ -15,6 +15,7 @@ pub mod input;
 pub mod membership;
 pub mod placement;
 mod reason;
+pub mod reshape;
 mod rollout;
 #[cfg(test)]
 mod rollout_model;

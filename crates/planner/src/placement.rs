@@ -9,6 +9,8 @@
 //! Invariant: no plan puts two replicas of a partition on one node or removes the last caught-up voter.
 //! Checked by the property test in `placement/tests.rs`.
 
+mod busy;
+mod rebalance;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use machine::record::meta::{ClusterMap, NodeState, Partition, Replica};
 use types::{NodeId, PartitionId, ReplicaId};
 
+use self::busy::BusyPlan;
 use crate::input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 
 /// One change to a partition's desired replicas, proposed as one meta command. `generation` is the
@@ -86,7 +89,11 @@ pub fn plan_placement(map: &ClusterMap, observed: &ObservedCluster, policy: &Pla
         }
     }
     if planner.steps.is_empty() && planner.in_flight == 0 && !policy.frozen {
-        planner.rebalance();
+        match busy::plan(map, observed) {
+            BusyPlan::Balanced => planner.rebalance(),
+            BusyPlan::AwaitsTransfer => {}
+            BusyPlan::Step(step) => planner.steps.push(step),
+        }
     }
     planner.steps
 }
@@ -409,51 +416,6 @@ impl<'a> Planning<'a> {
             voter: false,
             reason: "node is draining",
         });
-    }
-
-    /// Moves replicas from the most to the least loaded nodes, using a quarter of `changes_in_flight`.
-    fn rebalance(&mut self) {
-        let mut moved = 0;
-        for partition in &self.map.partitions {
-            if partition.id == PartitionId::META.0 || moved * 4 >= self.policy.changes_in_flight {
-                continue;
-            }
-            let observed_group = self.observed.partitions.get(&PartitionId(partition.id));
-            if !observed_group.is_some_and(|group| group.leader.is_some() && is_converged(partition, group))
-                // Replacing the leader's replica would restart a move of slots.
-                || self.map.moves().iter().any(|entry| entry.occupies(partition.id))
-            {
-                continue;
-            }
-            let Some(to) = self.least_loaded_node(partition) else {
-                continue;
-            };
-            let from = partition
-                .replicas
-                .iter()
-                .filter_map(|replica| {
-                    self.load
-                        .get(&NodeId(replica.node))
-                        .map(|count| (*count, replica.node))
-                })
-                .max();
-            let Some((heaviest, from)) = from else { continue };
-            if heaviest < self.load[&to] + 2 {
-                continue;
-            }
-            moved += 1;
-            *self.load.entry(to).or_default() += 1;
-            if let Some(count) = self.load.get_mut(&NodeId(from)) {
-                *count -= 1;
-            }
-            self.steps.push(Step::Move {
-                partition: PartitionId(partition.id),
-                generation: partition.generation,
-                from: NodeId(from),
-                to,
-                reason: "replica imbalance",
-            });
-        }
     }
 }
 

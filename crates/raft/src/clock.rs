@@ -158,11 +158,6 @@ impl PartitionClock {
         state.read_at_ms = now_ms;
         state.clock_ms
     }
-
-    /// The wall-clock time, for display only.
-    pub(crate) fn wall_ms(&self) -> u64 {
-        self.monotonic.wall_ms()
-    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,15 @@ use types::{NodeId, PartitionId};
 
 use crate::offers::SnapshotOffer;
 
+/// Log entries that are kept for a reader outside the group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogHold {
+    /// The index after which the reader needs the log.
+    pub after: u64,
+    /// The size of the log at which the entries are purged regardless.
+    pub max_bytes: u64,
+}
+
 /// Serves forwarded requests and joins. Also supplies the cluster version and access to repository snapshots.
 #[async_trait]
 pub trait RequestHandler: Send + Sync {
@@ -53,6 +62,11 @@ pub trait RequestHandler: Send + Sync {
     /// not block.
     fn cluster_version(&self) -> ClusterVersion {
         CLUSTER_VERSION
+    }
+
+    /// The entries of a partition that a purge should spare. Must not block.
+    fn log_hold(&self, _partition: PartitionId) -> Option<LogHold> {
+        None
     }
 
     /// The newest repository snapshot of a partition, if downloading it is preferable to a direct transfer.

@@ -86,7 +86,7 @@ impl ReplicaLog {
         entries.first().map(|entry| entry.log_id)
     }
 
-    fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    pub(crate) fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let entries = self.read_contiguous(start, end, max_bytes);
         self.errors.check("read the log", entries)
     }

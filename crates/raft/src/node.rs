@@ -163,6 +163,11 @@ impl Node {
         self.config.node
     }
 
+    /// The cluster's time, in Unix milliseconds. No entry that depends on this node's later messages has a lower one.
+    pub fn time_ms(&self) -> u64 {
+        self.network.peers.clock().now_ms()
+    }
+
     /// The monitor of this node's log append latency.
     pub fn disk_monitor(&self) -> &Arc<DiskLatencyMonitor> {
         &self.disk_monitor
@@ -261,6 +266,7 @@ impl Node {
             log,
             store,
             clock: PartitionClock::new(self.env.clock.clone(), progress.clone(), timing),
+            cluster_clock: self.network.peers.clock().clone(),
             progress,
             errors,
             followers,

@@ -22,6 +22,7 @@
 
 use std::time::Duration;
 
+mod cluster_clock;
 mod connection;
 mod counters;
 mod detector;
@@ -37,6 +38,7 @@ mod service;
 mod stream;
 mod transport;
 
+pub use cluster_clock::ClusterClock;
 pub use counters::PeersStats;
 pub use detector::{DeadEvidence, FailureDetector, PeerState, PeerStatus};
 pub use frames::{frame, reply_frame};

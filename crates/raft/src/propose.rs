@@ -226,7 +226,7 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, permit: EntryP
     let batch = Batch {
         format: batch_format(group.handler.cluster_version()),
         clock_ms: group.clock.now_ms(Some(leader.term)),
-        wall_ms: group.clock.wall_ms(),
+        wall_ms: group.cluster_clock.now_ms(),
         commands,
     };
     let data = EncodedBatch(Bytes::from(batch.encode_to_vec()));

@@ -13,6 +13,7 @@
 //!    member that is further behind gets a snapshot.
 //! 4. It does not pass a snapshot that a replica is receiving, from this node or from the repository, until
 //!    that replica has caught up, unless the log takes too much of the free disk space.
+//! 5. It does not pass what has been archived, within the same bound and that of the [`LogHold`].
 //!
 //! Repository snapshots have no other influence. They allow no earlier purge, because the repository may be
 //! unavailable when it is needed. They retain nothing, because a paused schedule would then fill the disks.
@@ -25,6 +26,7 @@ use storage::{LogStore, PartitionStores};
 
 use crate::config::Retention;
 use crate::groups::Groups;
+use crate::listener::LogHold;
 use crate::network::{Network, OutgoingTransfers};
 use crate::replica::Group;
 
@@ -53,7 +55,9 @@ struct LogUsage {
     min_matched: Option<u64>,
     /// The index after which the receivers of snapshots still need the log.
     snapshot_floor: Option<u64>,
-    /// The size up to which the log is retained for those receivers.
+    /// The entries that have yet to be archived.
+    hold: Option<LogHold>,
+    /// The size up to which the log is retained for either.
     max_retained_bytes: u64,
 }
 
@@ -93,6 +97,11 @@ impl LogUsage {
         {
             through = through.min(sent);
         }
+        if let Some(hold) = self.hold
+            && self.bytes <= self.max_retained_bytes.min(hold.max_bytes)
+        {
+            through = through.min(hold.after);
+        }
         // Under continuous writes a flush is always slightly behind when it completes. Purge as far as it
         // got.
         let flushed = through.min(self.flushed);
@@ -120,6 +129,7 @@ fn read_usage(group: &Group, log: &dyn LogStore, sendings: &OutgoingTransfers, f
             let members = metrics.replication.as_ref();
             members.and_then(|members| members.get(&to.0)).map_or(0, index)
         }),
+        hold: group.handler.log_hold(group.partition),
         max_retained_bytes: free_bytes / FREE_SPACE_DIVISOR,
     }
 }

@@ -1,5 +1,7 @@
 //! The local replica of one Raft group.
 
+mod committed;
+mod leadership;
 mod status;
 
 use std::collections::BTreeSet;
@@ -31,7 +33,7 @@ use crate::log_store::ReplicaLog;
 use crate::membership;
 use crate::network::Followers;
 use crate::offers::SnapshotOffers;
-use crate::peer::Peers;
+use crate::peer::{ClusterClock, Peers};
 use crate::propose::{self, InFlight, Priority, ProposalSender, Proposed};
 use crate::quiescence::Quiescence;
 use crate::read::{self, ReadPoint, Reader};
@@ -40,6 +42,7 @@ use crate::storage_errors::{CheckedView, StorageErrorHandler};
 use crate::ticks::LeaderContact;
 use crate::types::{LeaderId, Metrics, Raft, TypeConfig};
 
+pub use committed::{CommittedBatch, CommittedLog};
 pub use status::{LogIndexes, ReplicaStatus};
 
 /// Proposal counters, summed over all groups of a node.
@@ -74,6 +77,7 @@ pub(crate) struct Group {
     /// Supplies the cluster version, which determines the format of new entries.
     pub(crate) handler: Arc<dyn RequestHandler>,
     pub(crate) clock: PartitionClock,
+    pub(crate) cluster_clock: Arc<ClusterClock>,
     /// Limits the number of in-flight entries. See also [`crate::propose::pause`].
     pub(crate) in_flight: InFlight,
     /// Serializes membership changes and leadership transfers.
@@ -222,7 +226,7 @@ impl Replica {
         let tasks = vec![
             tokio::spawn(propose::run(group.clone(), proposed)),
             tokio::spawn(read::run(group.clone(), reading)),
-            tokio::spawn(notify_leadership(group.clone(), listener)),
+            tokio::spawn(leadership::notify_leadership(group.clone(), listener)),
         ];
         Replica(Arc::new(Inner {
             group,
@@ -371,6 +375,11 @@ impl Replica {
         self.0.group.progress.applied_index()
     }
 
+    /// The total time that this replica has spent on applying entries.
+    pub fn apply_time(&self) -> Duration {
+        self.0.group.progress.apply_time()
+    }
+
     /// Commands waiting to be proposed.
     pub fn queue_depth(&self) -> usize {
         self.0.proposals.depth()
@@ -460,39 +469,5 @@ impl Replica {
     /// Removes a learner. Leader only.
     pub fn remove_learner(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(membership::remove_learner(&self.0.group, replica))
-    }
-}
-
-/// Notifies the listener of leader and term changes, and keeps the voter sets of [`Followers`] current.
-async fn notify_leadership(group: Arc<Group>, listener: Arc<dyn ApplyListener>) {
-    let mut server = group.server.clone();
-    let mut notified = None;
-    loop {
-        let current = {
-            let server = server.borrow_watched();
-            group
-                .followers
-                .set_voters(server.membership_config.get_joint_config());
-            let is_leader = server.vote.committed
-                && server.vote.leader_id.node_id == group.replica.0
-                && server.state.is_leader();
-            (
-                leader_of(&server).map(|(_, node)| node),
-                server.vote.leader_id.term,
-                is_leader,
-            )
-        };
-        if notified != Some(current) {
-            notified = Some(current);
-            let (leader, term, is_leader) = current;
-            listener.leadership_changed(group.partition, leader, term, is_leader);
-        }
-        if server.changed().await.is_err() {
-            // The core has stopped, for whatever reason.
-            group.progress.stop();
-            let term = notified.map_or(0, |(_, term, _)| term);
-            listener.leadership_changed(group.partition, None, term, false);
-            return;
-        }
     }
 }

@@ -123,7 +123,10 @@ impl StateMachine {
             membership: self.membership.clone(),
         };
         let applied = match entry.payload {
-            Payload::Normal(data) => self.applier.apply(log_id, data, position, self.blocking).await?,
+            Payload::Normal(data) => {
+                let apply = self.applier.apply(log_id, data, position, self.blocking);
+                self.progress.timed(apply).await?
+            }
             Payload::Blank | Payload::Membership(_) => {
                 (self.applier.commit(&log_id, Outcome::default(), &position)?, 0)
             }

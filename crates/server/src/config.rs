@@ -6,6 +6,7 @@ mod tests;
 
 pub use auth::AuthConfig;
 pub use backup::config::{SnapshotsConfig, directory_url};
+pub use cluster::BalancerConfig;
 pub use console::ConsoleConfig;
 pub use node::config::{
     Advertise, ClusterConfig, InvalidSetting, Limits, Listen, NodeConfig, RaftConfig, Sizing, StorageConfig,
@@ -38,6 +39,8 @@ pub struct Config {
     pub auth: AuthConfig,
     /// The snapshot repository and snapshot settings.
     pub snapshots: SnapshotsConfig,
+    /// When partitions are split and merged automatically.
+    pub balancer: BalancerConfig,
     /// The web console on the HTTP port.
     pub console: ConsoleConfig,
     /// The collector and the sampling of OpenTelemetry traces.
@@ -133,6 +136,7 @@ pub fn validate(config: &Config) -> Vec<InvalidSetting> {
                 text,
             }),
     );
+    errors.extend(config.balancer.validate());
     errors.extend(config.console.validate());
     let tracing = config.tracing.validate().into_iter();
     errors.extend(tracing.map(|(key, text)| InvalidSetting {
@@ -143,6 +147,14 @@ pub fn validate(config: &Config) -> Vec<InvalidSetting> {
         errors.push(InvalidSetting {
             key: "snapshots.encrypt".to_owned(),
             text: "needs a key; set auth.keyring".to_owned(),
+        });
+    }
+    if config.snapshots.archive
+        && backup::config::repository_config(&config.kernel(), &config.snapshots).is_none()
+    {
+        errors.push(InvalidSetting {
+            key: "snapshots.archive".to_owned(),
+            text: "needs a repository; set snapshots.repository".to_owned(),
         });
     }
     if config.log.level.trim().is_empty() {

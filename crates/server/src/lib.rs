@@ -8,7 +8,7 @@ use std::sync::Arc;
 use backup::Snapshotter;
 use env::Env;
 use futures::future::BoxFuture;
-use node::identity::Identity;
+use node::identity::{Identity, Partitioning};
 use node::{Core, Host, Registry, StartError};
 
 pub use config::Config;
@@ -36,7 +36,7 @@ fn register(
     let authorizer = auth::register(registry, &config.auth);
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
-    cluster::register(registry);
+    cluster::register(registry, &config.balancer);
     cluster::register_diagnostics(registry, config.to_redacted_toml());
     housekeeping::register(registry);
     entities::register(registry);
@@ -98,18 +98,18 @@ fn check(config: &Config) -> Result<(), StartError> {
 }
 
 /// Writes the identity of a new cluster's first node. The node bootstraps the cluster when it first starts.
-pub fn init(config: &Config, partitions: u32, env: &Env) -> Result<Identity, StartError> {
+pub fn init(config: &Config, partitioning: Partitioning, env: &Env) -> Result<Identity, StartError> {
     init_on(
         config,
-        partitions,
+        partitioning,
         &Host::production(&config.kernel(), env.clone()),
     )
 }
 
 /// Like [`init`], on the given host.
-pub fn init_on(config: &Config, partitions: u32, host: &Host) -> Result<Identity, StartError> {
+pub fn init_on(config: &Config, partitioning: Partitioning, host: &Host) -> Result<Identity, StartError> {
     check(config)?;
-    node::lifecycle::init(&config.kernel(), partitions, host)
+    node::lifecycle::init(&config.kernel(), partitioning, host)
 }
 
 /// A running controller.

@@ -122,7 +122,7 @@ impl Repository {
     }
 
     /// Reads a metadata object. Returns `None` if it is missing or a tombstone.
-    async fn read_record<T: prost::Message + Default>(
+    pub(crate) async fn read_record<T: prost::Message + Default>(
         &self,
         operation: &'static str,
         kind: Kind,
@@ -254,7 +254,7 @@ impl Repository {
             .await
     }
 
-    async fn remove_all(&self, paths: Vec<Path>) -> Result<(), Error> {
+    pub(crate) async fn remove_all(&self, paths: Vec<Path>) -> Result<(), Error> {
         let removals: Vec<_> = paths.iter().map(|path| self.remove(path)).collect();
         let removals = stream::iter(removals).buffer_unordered(SNAPSHOT_CONCURRENT_REQUESTS);
         removals.try_collect().await

@@ -40,6 +40,8 @@ pub enum Kind {
     BackupPart = b'P' as isize,
     /// A file of a service's archive.
     Archived = b'A' as isize,
+    /// A segment of the log archive.
+    Segment = b'L' as isize,
     /// Blocks publishing under its name; see `intent`. It is smaller than any valid manifest.
     Tombstone = b'V' as isize,
 }

@@ -4,7 +4,7 @@
 //!
 //! Start with `names` (the repository layout) and `intent` (the protocol that keeps uploads and garbage
 //! collection safe). `docs/design/snapshots.md` has the overall design. `backup` stores the data of services in
-//! the same repository.
+//! the same repository, and [`log_archive`] the Raft logs between snapshots.
 //!
 //! Client requests never wait for this crate, because the repository may be unavailable for days. A node's
 //! clock never decides what may be deleted, and a data file or manifest is never overwritten with other data.
@@ -22,6 +22,7 @@ mod export;
 mod fetch;
 mod hash;
 mod intent;
+pub mod log_archive;
 mod manifest;
 mod names;
 mod permit;

@@ -112,7 +112,7 @@ pub struct SetManifest {
     /// User-defined labels.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: std::collections::BTreeMap<String, String>,
-    /// When the set was created, in Unix milliseconds. Informational.
+    /// When the set was created, in Unix milliseconds. From cluster version 14 on, none of its log entries is later.
     #[prost(uint64, tag = "6")]
     pub created_wall_ms: u64,
     /// Number of restores that the cluster's state has been through.
@@ -218,6 +218,15 @@ impl SetManifest {
             return Err(Cause::Corrupt(format!("the manifest is for set {}", self.number)));
         }
         Ok(())
+    }
+
+    /// The log index of a partition's snapshot, if the set has one.
+    pub fn index_of(&self, partition: PartitionId) -> Option<u64> {
+        let member = self
+            .snapshots
+            .iter()
+            .find(|member| member.partition == partition.0);
+        member.map(|member| member.index)
     }
 
     /// Returns the snapshots that the set references.

@@ -10,6 +10,7 @@
 //! CLUSTER/intents/OWNER-ATTEMPT                what an attempt in flight will reference
 //! CLUSTER/condemned/OWNER-ATTEMPT              what a sweep is about to delete
 //! CLUSTER/clock                                written to read the repository's time
+//! CLUSTER/log/                                 the archived Raft logs; see `log_archive`
 //! backups/                                     the data of services; see `backup`
 //! restores/EPOCH                               the epoch of a cluster that was restored from the repository
 //! ```
@@ -85,7 +86,7 @@ fn parse_numbered(text: &str) -> Result<(u64, u64), ()> {
     Ok((number.parse().map_err(|_| ())?, parse_hex(attempt)?))
 }
 
-fn parse_hex(text: &str) -> Result<u64, ()> {
+pub(crate) fn parse_hex(text: &str) -> Result<u64, ()> {
     u64::from_str_radix(text, 16).map_err(|_| ())
 }
 
@@ -169,7 +170,7 @@ impl FromStr for MarkerId {
 }
 
 /// Accepts a parsed id only if `text` is its canonical spelling.
-fn require_canonical<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
+pub(crate) fn require_canonical<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
     if read.to_string() == text {
         Ok(read)
     } else {
@@ -182,7 +183,7 @@ fn require_canonical<T: fmt::Display>(text: &str, read: T) -> Result<T, ()> {
 pub struct ObjectPaths(pub ClusterId);
 
 impl ObjectPaths {
-    fn path(&self, rest: fmt::Arguments<'_>) -> Path {
+    pub(crate) fn path(&self, rest: fmt::Arguments<'_>) -> Path {
         Path::from(format!("{}/{rest}", self.0))
     }
 

@@ -1,7 +1,7 @@
 //! Garbage collection: deletes the sets and snapshots that retention does not keep, and unreferenced files.
 //!
 //! A sweep runs concurrently with uploads, restores and any number of other sweeps, and can crash at any
-//! point. It revokes expired intents, collects sets, and then collects each partition. Every deletion follows
+//! point. It revokes expired intents, collects sets, each partition and then the log archive. All but the last follow
 //! the protocol in [`crate::intent`]: condemn the candidates, recheck what protects them, and delete the
 //! rest. A later sweep completes the condemned lists that a crashed one left behind.
 //!
@@ -37,7 +37,7 @@ pub struct SweepReport {
     pub sets: usize,
     /// Number of partition snapshots deleted.
     pub snapshots: usize,
-    /// Number of data files deleted.
+    /// Number of data files and segments of the log archive deleted.
     pub files: usize,
     /// Total size of the deleted data files.
     pub bytes: u64,
@@ -65,6 +65,7 @@ impl Repository {
             now_ms: self.now_ms().await?,
             reserved,
             sets: BTreeMap::new(),
+            only_pinned: BTreeSet::new(),
             report: SweepReport::default(),
         };
         sweep.revoke_expired_intents().await?;
@@ -73,6 +74,9 @@ impl Repository {
             if let Err(error) = sweep.sweep_partition(partition).await {
                 sweep.report.errors.push(error);
             }
+        }
+        if let Err(error) = sweep.sweep_log_archive().await {
+            sweep.report.errors.push(error);
         }
         self.remove_temp_files(sweep.now_ms).await?;
         Ok(sweep.report)
@@ -107,6 +111,8 @@ struct Sweep<'a> {
     retired: &'a BTreeSet<PartitionId>,
     /// Every set seen since the sweep began, including those it has deleted.
     sets: BTreeMap<SetId, SetManifest>,
+    /// The sets that only a pin keeps. The log archive is not kept for them.
+    only_pinned: BTreeSet<SetId>,
     report: SweepReport,
 }
 
@@ -175,15 +181,13 @@ impl Sweep<'_> {
             self.sets.contains_key(&id).then(|| RetentionCandidate {
                 id,
                 age_ms: self.age_ms(entry),
-                exempt: pins.contains(&id) || self.is_within_grace_period(entry),
+                exempt: self.is_within_grace_period(entry),
             })
         });
-        let mut to_delete: BTreeSet<SetId> = repository
-            .config
-            .retention
-            .expired(candidates.collect())
-            .into_iter()
-            .collect();
+        let expired = repository.config.retention.expired(candidates.collect());
+        let (only_pinned, mut to_delete): (BTreeSet<SetId>, BTreeSet<SetId>) =
+            expired.into_iter().partition(|id| pins.contains(id));
+        self.only_pinned = only_pinned;
         let unfinished = pending_lists
             .values()
             .flatten()
@@ -211,6 +215,16 @@ impl Sweep<'_> {
         self.remove_old_tombstones(&listed).await?;
         self.remove_finished_lists(pending_lists, &repository.names.sets())
             .await
+    }
+
+    /// Deletes the archived log before all sets. Nothing can come to need it, because later sets are further ahead.
+    async fn sweep_log_archive(&mut self) -> Result<(), Error> {
+        let sets = self.sets.iter().filter(|(id, _)| !self.only_pinned.contains(id));
+        let sets: Vec<&SetManifest> = sets.map(|(_, set)| set).collect();
+        let deleted = self.repository.trim_log_archive(&sets).await?;
+        self.report.files += deleted.len();
+        self.report.bytes += deleted.iter().map(|segment| segment.size_bytes).sum::<u64>();
+        Ok(())
     }
 
     async fn sweep_partition(&mut self, partition: PartitionId) -> Result<(), Error> {

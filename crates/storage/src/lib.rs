@@ -174,8 +174,16 @@ pub trait IncomingCheckpoint: Send {
     }
     /// Returns a view of the received records. Fails until the checkpoint is finished.
     fn view(&self) -> io::Result<Box<dyn View + Send + '_>>;
+    /// Opens the received records for changes, without installing them. They are empty if nothing was received.
+    fn into_scratch(self: Box<Self>) -> io::Result<Box<dyn ScratchState>>;
     /// Lets the store that created this value downcast it in [`PartitionStore::install`].
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send>;
+}
+
+/// Records that belong to no replica. Their files are deleted on drop, or at the next start.
+pub trait ScratchState: View + Send {
+    /// Applies changes, which need not be durable.
+    fn commit(&mut self, changes: &[Change]) -> io::Result<()>;
 }
 
 /// A point-in-time view of a partition's state.

@@ -82,7 +82,7 @@ impl RestoreJump {
 /// 13. Large values that are stored once, in blob files, and batched lease renewals.
 /// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
 ///     the clock, roles that belong to one token, and join tokens. Journals and overflowing mailboxes of entities.
-///     Lease renewals from the leader's memory. Moves of slots.
+///     Lease renewals from the leader's memory. Moves of slots, and the cluster's time, on which the log archive relies.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
 
 /// The first version with snapshot jobs.
@@ -157,6 +157,9 @@ pub const COVERED_LEASES_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version that moves slots between partitions.
 pub const SLOT_MOVES_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version whose nodes exchange the cluster's time, so that archived logs can be cut consistently.
+pub const LOG_ARCHIVE_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version with roles that belong to one token, and with join tokens.
 pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);

@@ -62,6 +62,10 @@ injected_bugs! {
     OwnershipUnchecked = "ownership-unchecked",
     /// The clock of a slot jumps ahead when it moves.
     SlotClockJumps = "slot-clock-jumps",
+    /// A segment of the log archive claims to continue its predecessor although entries are missing.
+    ArchiveGapHidden = "archive-gap-hidden",
+    /// A node does not adopt the time in the messages that it receives.
+    TimeNotCarried = "time-not-carried",
     /// An election extends a lease beyond its cover.
     LeaseOutlivesCover = "lease-outlives-cover",
     /// Leases use the wall clock.

@@ -155,6 +155,11 @@ pub const MOVES_ACTIVE: usize = 16;
 pub const MOVES_LISTED: usize = 32;
 /// Number of aborted attempts after which a move of slots fails.
 pub const MOVE_ATTEMPTS: u32 = 20;
+/// Difference between the wall clocks of controllers up to which the cluster's time follows the fastest, in milliseconds.
+/// A clock that is further from the majority's is ignored.
+pub const CLOCK_SKEW_MS: u64 = 30_000;
+/// Size of the log entries after which a segment of the log archive ends, in bytes.
+pub const ARCHIVE_SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 /// Number of records after which a step of a move ends.
 pub const MOVE_STEP_RECORDS: usize = 2000;
 /// Size of the records after which a step of a move ends, in bytes.

@@ -20,7 +20,7 @@ controller:
   # Lets the first Pod create a cluster if its volume is empty and no cluster responds. Set it to false after
   # the installation, so that a lost volume can never start a second cluster.
   bootstrap: true
-  # 0 means one per controller. Cannot be changed later.
+  # The initial number of partitions. With 0, the cluster splits and merges them by itself.
   partitions: 0
   # A controller certificate that is valid for RELEASE-controller-N.RELEASE-controller.NAMESPACE.svc.CLUSTER_DOMAIN
   # and for every name that clients use.

@@ -55,6 +55,12 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
         }
     };
     match workload {
+        "archive" => vec![
+            rule("read write", "keys", "archive*"),
+            rule("read restore", "snapshots", ""),
+            rule("read", "cluster", ""),
+            rule("write delete", "namespaces", "archive-*"),
+        ],
         "counter" => vec![
             rule("read", "namespaces", ""),
             rule("write", "namespaces", "count-*"),

@@ -87,7 +87,7 @@ pub struct Options {
     /// Duration of each round in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Number of keys in the restart, restore and sustained-write benchmarks.
+    /// Number of keys in the restart, restore and sustained-write benchmarks, and kilobytes of the largest move.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     /// Duration of `amplification`. The default overwrites more keys than there are, so that every level is
@@ -167,6 +167,12 @@ enum Part {
     SnapshotsLarge,
     /// Impact on clients of building a 1 GB replica.
     Replica,
+    /// Pauses, failures and memory use while namespaces move, and the impact on other clients.
+    Moves,
+    /// Put rate with the log archive, and the writes that the loss of a whole cluster loses.
+    Archive,
+    /// Put rate of six controllers against three, each with the same CPU quota. Needs root.
+    Scaling,
     /// Reconciliation of a thousand services when a controller dies, and time from `apply` to ready.
     Services,
     /// Latency of endpoint updates with up to 100,000 subscribers.
@@ -279,6 +285,9 @@ impl Part {
             Part::SnapshotsFar => measure::snapshots::permits::small(options).await,
             Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
             Part::Replica => measure::snapshots::replica::run(options).await,
+            Part::Moves => measure::snapshots::moves::run(options).await,
+            Part::Archive => measure::snapshots::archive::run(options).await,
+            Part::Scaling => measure::scaling::run(options).await,
             Part::Services => measure::services::run(options).await,
             Part::Endpoints => measure::services::endpoints::run(options).await,
             Part::Balancer => measure::services::balancer::run(options).await,

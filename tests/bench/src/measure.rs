@@ -8,6 +8,7 @@ pub mod idle;
 pub mod listing;
 pub mod overload;
 pub mod restart;
+pub mod scaling;
 pub mod security;
 pub mod services;
 pub mod snapshots;

@@ -51,7 +51,7 @@ pub struct Cluster {
     /// One network namespace per controller, if the cluster was started with [`Cluster::start_on_hosts`].
     pub network: Option<Network>,
     /// `KEY=VALUE` settings for controllers that are allocated from now on.
-    pub(crate) settings: Vec<String>,
+    pub settings: Vec<String>,
     /// The credentials with which the harness calls the controllers.
     pub(crate) identity: Identity,
     /// Environment variables for controllers that are allocated from now on.

@@ -74,6 +74,39 @@ class Actions:
         self.browser.follow("a.action", "Verify")
         self.assertRegex(self.carry_out(), "3 of 3 partitions (passed|opened and compared)")
 
+    def test_split_move_and_merge(self) -> None:
+        def move(form: str, **fields: object) -> dict:
+            known = self.cluster.json("partition", "moves")["moves"]
+            self.open("/cluster/moves")
+            for name, value in fields.items():
+                self.browser.fill(f"#{form} [name={name}]", str(value))
+            self.run_action("", f"#{form} button")
+
+            def ended() -> dict:
+                [entry] = self.cluster.json("partition", "moves")["moves"][len(known) :]
+                self.assertEqual(entry["state"], "done")
+                return entry
+
+            return until("the move is done", ended, 60)
+
+        added = move("split", partition=1)["target"]
+        self.cluster.output("namespace", "create", "moved")
+        alone = move("namespace", name="moved")["target"]
+        move("merge", partition=alone, into=2)
+        move("merge", partition=added, into=1)
+        # The other tests expect the original partitions.
+        until(
+            "two partitions are removed",
+            lambda: len(self.cluster.json("partition", "list")["partitions"]) == 3,
+            60,
+        )
+
+    def test_turn_automatic_splits_and_merges_on_and_off(self) -> None:
+        for setting in ["on", "off"]:
+            self.open("/cluster/moves")
+            self.run_action(f"Turn {setting}")
+            self.assertEqual(self.cluster.json("partition", "auto")["enabled"], setting == "on")
+
     def test_scale(self) -> None:
         self.deploy("scaled")
         self.open("/services/shop/scaled")

@@ -16,6 +16,7 @@ PARAMETERS = {
     "/services/default/noisy/events": ["q"],
     "/services/default/noisy/scale": ["instances"],
     "/services/default/noisy/rollback": ["to"],
+    "/cluster/moves/namespace": ["name", "to"],
     "/hosts": ["q"],
     "/entities/default/orders": ["after"],
     "/keys": ["namespace", "prefix", "from"],

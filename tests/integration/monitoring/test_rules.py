@@ -58,6 +58,12 @@ CASES = {
         ('holdfast_snapshot_age_seconds{partition="0"}', "_", "60"),
     ],
     "RepositoryFailing": [("holdfast_repository_trouble_seconds", "+60", BRIEFLY)],
+    "LogArchiveLagging": [
+        ("holdfast_log_archive_lag_seconds", "+60", "5"),
+        ('holdfast_log_archive_lag_seconds{instance="b"}', "+60", "+60"),
+        ('holdfast_log_archive_lag_seconds{instance="c"}', "0", "0"),
+    ],
+    "LogArchiveGap": [("holdfast_log_archive_gaps_total", BRIEFLY, "1")],
     "ServiceUnavailable": [
         ('holdfast_services{health="none_ready"}', "1", BRIEFLY),
         ('holdfast_services{health="idle"}', "0", "1"),

@@ -98,6 +98,14 @@ impl Controller {
             config.snapshots.keep_last = SETS_KEPT;
             config.snapshots.fetch_bytes_min = 0;
         }
+        if plan.has_archive() {
+            config.snapshots.archive = true;
+            config.snapshots.archive_interval_ms = 500;
+            // With a short log, a short outage of the repository then leaves a gap.
+            if plan.seed.is_multiple_of(2) {
+                config.snapshots.archive_backlog_bytes = 2000;
+            }
+        }
         if id > 1 {
             config.node.id = Some(id);
             config.cluster.join = vec![format!("node-1:{PEER_PORT}")];
@@ -197,7 +205,11 @@ impl Controller {
             disk: self.disk.clone(),
             fatal: Arc::new(|text| panic!("fatal error during bootstrap: {text}")),
         };
-        server::init_on(&self.config.lock(), partitions, &host)?;
+        server::init_on(
+            &self.config.lock(),
+            node::identity::Partitioning::fixed(partitions),
+            &host,
+        )?;
         Ok(())
     }
 

@@ -132,10 +132,15 @@ impl Plan {
         }
     }
 
-    /// Whether the cluster has a snapshot repository. Only runs with the `snapshots` workload get one, so
+    /// Whether the cluster has a snapshot repository. Only runs with a workload that needs it get one, so
     /// that it does not perturb other seeds.
     pub fn has_repository(&self) -> bool {
-        self.workloads.iter().any(|name| name == "snapshots")
+        self.has_archive() || self.workloads.iter().any(|name| name == "snapshots")
+    }
+
+    /// Whether the cluster archives its logs.
+    pub fn has_archive(&self) -> bool {
+        self.workloads.iter().any(|name| name == workload::archive::NAME)
     }
 
     /// Reads a saved plan.
@@ -199,7 +204,7 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 const INDEPENDENT_WORKLOADS: &[&str] = &["entities", "groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
-/// heavily loaded ones. `outages` is left out.
+/// heavily loaded ones. `archive` and `outages` are left out.
 fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
     let first = workload::NAMES
         .iter()

@@ -1,4 +1,4 @@
-//! Restores a second cluster from a published snapshot set: a single controller on the clients' host, with no
+//! Restores a second cluster from the repository: a single controller on the clients' host, with no
 //! faults injected.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use server::{Config, Controller};
 use snapshot::Repository;
 use storage::memory::MemoryDisk;
 use types::SnapshotSetId;
-use workload::snapshots::ClusterRestorer;
+use workload::snapshots::{ClusterRestorer, RestorePoint};
 
 use crate::controller::{REPOSITORY, listen_on};
 use crate::world::CLIENTS;
@@ -29,7 +29,7 @@ pub struct SimRestorer {
 
 #[async_trait]
 impl ClusterRestorer for SimRestorer {
-    async fn restore_cluster(&self, set: u64) -> Result<String, String> {
+    async fn restore_cluster(&self, point: RestorePoint) -> Result<String, String> {
         self.stop_cluster().await;
         let clusters = self.repository.clusters().await;
         let clusters = clusters.map_err(|error| holdfast_client::chain(&error))?;
@@ -44,7 +44,10 @@ impl ClusterRestorer for SimRestorer {
             disk: MemoryDisk::new(),
             fatal: Arc::new(|text| panic!("fatal error in the restored cluster: {text}")),
         };
-        let selection = SetSelector::Number(SnapshotSetId(set));
+        let selection = match point {
+            RestorePoint::Set(set) => SetSelector::Number(SnapshotSetId(set)),
+            RestorePoint::Time(time_ms) => SetSelector::PointInTime { time_ms, set: None },
+        };
         let source =
             RestoreSource::from_repository(self.repository.for_cluster(cluster), REPOSITORY, selection).await;
         let source = source.map_err(|error| holdfast_client::chain(&error))?;

@@ -343,6 +343,7 @@ impl World {
         };
         let context = ClientContext {
             clock_lead_ms: self.clock_lead_ms.clone(),
+            clocks_may_jump: self.plan.faults.iter().any(|name| name == "wall-clock"),
             identity: None,
             snapshots: self
                 .repository_link

@@ -34,6 +34,8 @@ pub struct ClientContext {
     pub fault_free: bool,
     /// How far emulated pauses have advanced the controllers' clocks beyond that of the clients, in milliseconds.
     pub clock_lead_ms: Arc<AtomicU64>,
+    /// Whether the controllers' wall clocks may be set far off. A time then no longer names one point in the history.
+    pub clocks_may_jump: bool,
     /// Set to stop the clients.
     pub stop: Arc<AtomicBool>,
     /// Direct access to the snapshot repository, if the cluster has one.
@@ -134,7 +136,8 @@ impl Client {
     }
 }
 
-async fn etcd(channel: tonic::transport::Channel, namespace: &'static str) -> Etcd {
+/// Returns an etcd client for a namespace that uses the channel.
+pub(crate) async fn etcd(channel: tonic::transport::Channel, namespace: &'static str) -> Etcd {
     let named = NamespaceHeader {
         channel,
         namespace: HeaderValue::from_static(namespace),

@@ -6,6 +6,7 @@
 //! An operation that may have taken effect must never be recorded as failed (see [`record`]).
 
 pub mod append;
+pub mod archive;
 pub mod artifacts;
 pub mod bank;
 pub mod client;
@@ -43,8 +44,8 @@ use checker::page::Failure;
 pub use client::{Client, ClientContext};
 use record::DynRecorder;
 
-/// The workloads that add hosts and kinds of fault. With real processes, they run only if they are named.
-pub const ON_REQUEST: &[&str] = &[entities::NAME, outages::NAME];
+/// The workloads that add hosts, settings or kinds of fault. With real processes, they run only if they are named.
+pub const ON_REQUEST: &[&str] = &[archive::NAME, entities::NAME, outages::NAME];
 
 /// A violation, or an inconclusive check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,6 +150,7 @@ macro_rules! workloads {
 
 workloads! {
     append::Append,
+    archive::Archive,
     bank::Bank,
     compact::Compaction,
     counter::Counter,

@@ -24,8 +24,10 @@ use crate::log::{self, Log};
 use crate::process::{EtcdWorkload, Process};
 use crate::record::{Checker, DynRecorder, History, ProcessId, Recorder, classify_error};
 use crate::{Finding, Workload, etcd, kv};
-pub use published::{ClusterRestorer, RepositoryAccess};
+pub(crate) use copy::{remove_namespace, run_restore};
+pub use published::{ClusterRestorer, RepositoryAccess, RestorePoint};
 use requests::JOB_TIMEOUT;
+pub(crate) use restored::read_all;
 
 /// The name of the workload and of its namespace.
 pub(crate) const NAME: &str = "snapshots";

@@ -80,7 +80,10 @@ fn move_slots(request: v1::MoveSlotsRequest) -> Demand {
 }
 
 fn cluster() -> Vec<Rule> {
-    let mut rules = reads(Cluster, &["CheckConsistency", "ListSlotMoves"]);
+    let mut rules = reads(
+        Cluster,
+        &["CheckConsistency", "ListSlotMoves", "GetAutoPartitioning"],
+    );
     rules.extend(
         reads(Cluster, &["ListNodes", "ListPartitions"])
             .into_iter()
@@ -108,6 +111,7 @@ fn cluster() -> Vec<Rule> {
         .with_progress(),
         Rule::global("MoveSlots", Write, Cluster).audited_as(move_slots),
         change!("CancelSlotMove", CancelSlotMoveRequest, Write Cluster, |r| "move {}", r.id),
+        change!("SetAutoPartitioning", SetAutoPartitioningRequest, Write Cluster, |r| "enabled = {}", r.enabled),
         change!("DrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node).with_progress(),
         change!("UndrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
         change!("RemoveNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
@@ -322,7 +326,14 @@ fn schedule(request: v1::SetSnapshotScheduleRequest) -> Demand {
 fn snapshots() -> Vec<Rule> {
     let mut rules = reads(
         Snapshots,
-        &["ListJobs", "ListSets", "GetSet", "ListSchedules", "GetLimits"],
+        &[
+            "ListJobs",
+            "ListSets",
+            "ListRestorableTimes",
+            "GetSet",
+            "ListSchedules",
+            "GetLimits",
+        ],
     );
     let restore = |r: v1::RestoreNamespaceRequest| {
         let demand = Demand::about(format!("namespace {} as {}", r.namespace, r.new_name));

@@ -161,7 +161,7 @@ fn build_manifest(core: &Core, job: &Job, parts: &[Part]) -> Result<SetManifest,
         labels: labels
             .map(|label| (label.key.clone(), label.value.clone()))
             .collect(),
-        created_wall_ms: core.env().clock.wall_ms(),
+        created_wall_ms: core.raft().time_ms(),
         key_ids: Vec::new(),
     })
 }

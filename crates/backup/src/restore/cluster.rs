@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use env::Blocking;
-use machine::record::meta::ClusterMap;
+use machine::record::meta::{self, ClusterMap};
 use machine::record::slot_set::{SlotSet, all_slots};
 use machine::restore::{self, Occasion, Plan};
 use machine::{Change, MemView, View};
@@ -14,11 +14,11 @@ use node::lifecycle::open_stores;
 use node::{Host, StartError};
 use proto::peer;
 use raft::GroupBootstrap;
-use snapshot::Repository;
+use snapshot::{Permits, Repository};
 use storage::{AppliedPosition, PartitionStore, Stores};
 use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
 
-use super::RestoreError;
+use super::{RestoreError, RestoreSource, Workspace, owners};
 
 /// The position of a partition that continues no earlier Raft log.
 pub(super) const FIRST_LOG_ID: peer::LogId = peer::LogId {
@@ -48,12 +48,64 @@ pub(super) struct Origin<'a> {
     pub(super) repository: Option<&'a Repository>,
 }
 
+/// The map of the cluster that the new one succeeds. It must have a cluster record.
+pub(super) enum MapSource<'a> {
+    Known(Box<ClusterMap>),
+    /// That of a set or, if the source has a time, that of the meta partition at the time.
+    Set(&'a RestoreSource),
+}
+
+/// Stands in for a replica while the meta partition is replayed, because the real id is derived from the result.
+const SCRATCH_REPLICA: ReplicaId = ReplicaId(0);
+/// Repository requests in flight during that replay.
+const SCRATCH_CONCURRENCY: usize = 8;
+
+impl MapSource<'_> {
+    async fn read(self, stores: &Stores, blocking: Blocking) -> Result<ClusterMap, RestoreError> {
+        let source = match self {
+            MapSource::Known(map) => return Ok(*map),
+            MapSource::Set(source) if source.time_ms().is_none() => return Ok(source.map().clone()),
+            MapSource::Set(source) => source,
+        };
+        let partition = PartitionId::META;
+        let partitions = stores.partitions.clone();
+        let workspace = Workspace {
+            receive: Arc::new(move || partitions.receive(partition, SCRATCH_REPLICA)),
+            check: Arc::new(|_| Ok(())),
+            blocking,
+            permits: Permits::new(SCRATCH_CONCURRENCY),
+            fetched: Arc::default(),
+        };
+        let records = workspace.load(source, partition).await?;
+        let partitions = stores.partitions.clone();
+        let read = blocking.run(move || {
+            let map = meta::read(&*records).map_err(io::Error::other)?;
+            drop(records);
+            partitions.remove(partition, SCRATCH_REPLICA).map(|()| map)
+        });
+        let mut map = read
+            .await
+            .flatten()
+            .map_err(|source| RestoreError::Disk { partition, source })?;
+        // The logs of the other partitions need not be archived.
+        let needed = owners(&map);
+        map.partitions
+            .retain(|known| needed.contains(&PartitionId(known.id)));
+        Ok(map)
+    }
+}
+
 /// Plans the new cluster, with an epoch above every recorded one, and records that epoch.
-async fn plan(host: &Host, map: &ClusterMap, origin: Origin<'_>) -> Result<(Plan, Identity), RestoreError> {
+async fn plan(
+    host: &Host,
+    identity: &Identity,
+    map: &ClusterMap,
+    origin: Origin<'_>,
+) -> Result<Plan, RestoreError> {
     let env = &host.env;
     let mut occasion = Occasion {
-        cluster: ClusterId(env.rng.nonzero()),
-        incarnation: Incarnation(env.rng.nonzero()),
+        cluster: identity.cluster,
+        incarnation: identity.incarnation,
         wall_ms: env.clock.wall_ms(),
         last_epoch: 0,
         command: origin.command,
@@ -69,19 +121,14 @@ async fn plan(host: &Host, map: &ClusterMap, origin: Origin<'_>) -> Result<(Plan
     {
         tracing::warn!(%error, "failed to record the restore epoch");
     }
-    let identity = Identity {
-        cluster: occasion.cluster,
-        node: plan.node(),
-        incarnation: occasion.incarnation,
-    };
-    Ok((plan, identity))
+    Ok(plan)
 }
 
-/// Creates a cluster that succeeds the one with this `map`, which must have a cluster record. `fill` writes
-/// every partition. On failure the directory is left empty.
+/// Creates a cluster that succeeds the one with this `map`. `fill` writes every partition.
+/// On failure the directory is left empty.
 pub(super) async fn create<E, F>(
     host: &Host,
-    map: ClusterMap,
+    map: MapSource<'_>,
     origin: Origin<'_>,
     needed_bytes: u64,
     fill: impl FnOnce(NewCluster) -> F,
@@ -94,7 +141,11 @@ where
     // Check before locking, so that no lock file is created in a directory that is used for something else.
     DataDir::check_empty(&*host.disk).map_err(directory)?;
     let blocking = host.env.blocking;
-    let (plan, identity) = plan(host, &map, origin).await?;
+    let identity = Identity {
+        cluster: ClusterId(host.env.rng.nonzero()),
+        node: restore::FIRST_NODE,
+        incarnation: Incarnation(host.env.rng.nonzero()),
+    };
     node::fd_limit::raise_limit();
     let data = DataDir::lock_disk(host.disk.clone()).map_err(directory)?;
     data.begin_restore().map_err(directory)?;
@@ -112,6 +163,8 @@ where
             }
             .into());
         }
+        let map = map.read(&stores, blocking).await?;
+        let plan = plan(host, &identity, &map, origin).await?;
         let filled = fill(NewCluster {
             stores: stores.clone(),
             blocking,

@@ -15,7 +15,7 @@ use machine::record::auth::Update;
 use machine::record::kv::{self, KvRecord};
 use machine::record::meta::{self, Bootstrap, Change, ClusterMap, Node};
 use machine::{Batch, Command, LogPosition, MemView, View};
-use node::identity::Identity;
+use node::identity::{Identity, Partitioning};
 use node::{Host, meta_command};
 use proto::v1;
 use types::epoch::CLUSTER_VERSION;
@@ -30,7 +30,7 @@ use crate::access;
 /// returns it with the state of the imported namespace. `imported` counts up to [`Summary::bytes`].
 pub fn import<'a>(
     snapshot: Snapshot,
-    partitions: u32,
+    partitioning: Partitioning,
     bump_revision: bool,
     host: &'a Host,
     imported: &'a Arc<AtomicU64>,
@@ -38,7 +38,11 @@ pub fn import<'a>(
     Box::pin(async move {
         let disk = |partition| move |source| RestoreError::Disk { partition, source };
         let summary = snapshot.summary();
-        let (records, map) = bootstrap(partitions, &snapshot).map_err(disk(PartitionId::META))?;
+        let partitions = partitioning.partitions;
+        let (records, mut map) = bootstrap(partitions, &snapshot).map_err(disk(PartitionId::META))?;
+        if let Some(cluster) = &mut map.cluster {
+            cluster.auto_partitioning = partitioning.is_automatic;
+        }
         let space = space_of(&map.namespaces[0]);
         let settings = map.namespaces[0].configuration();
         let target = map.partition_of(space.slot);
@@ -79,6 +83,7 @@ pub fn import<'a>(
             repository: None,
         };
         // The latest version of a key is stored twice.
+        let map = cluster::MapSource::Known(Box::new(map));
         let identity = cluster::create(host, map, origin, summary.bytes.saturating_mul(2), fill).await?;
         let kv::Namespace {
             revision,

@@ -4,28 +4,33 @@
 //! This module never writes to the cluster. The caller proposes the commands.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use entity_machine::{self as entity, Import, Usage};
 use env::{Blocking, Env};
-use machine::command::Restore;
-use machine::record::{Space, auth, kv};
+use machine::command::{NamespaceSettings, Restore};
+use machine::record::meta::{self, ClusterMap, service_of};
+use machine::record::{Space, auth, kv, ownership};
 use machine::restore::SpaceCopy;
 use machine::{View, ViewError};
 use service_machine::{Spec, read};
-use snapshot::{Cause, Manifest, Permits, SnapshotId};
-use storage::{IncomingCheckpoint, PartitionStore};
+use snapshot::Cause;
+use storage::ScratchState;
 use tokio::runtime::Handle;
+use types::PartitionId;
 
-use super::partition::CountingSink;
-use super::{NamespaceLocation, RestoreError, RestoreSource};
-use crate::snapshotter::verify_download;
+use super::source::space_of;
+use super::timeline::format_time;
+use super::{RestoreError, RestoreSource, Workspace, revision};
 
 /// A namespace in a downloaded snapshot. Dropping it deletes the local files.
 pub struct FetchedNamespace {
     /// `None` only during `drop`.
-    incoming: Option<Box<dyn IncomingCheckpoint>>,
+    records: Option<Box<dyn ScratchState>>,
+    /// The set, and the time to which it was replayed.
+    pub(crate) source: RestoreSource,
+    pub(crate) settings: Option<NamespaceSettings>,
+    /// The names of the namespace's services.
+    pub(crate) services: Vec<String>,
     space: Space,
     copy: SpaceCopy,
     /// The namespace's users, roles, secrets and rate limit.
@@ -47,84 +52,123 @@ pub struct DesiredService {
 impl Drop for FetchedNamespace {
     fn drop(&mut self) {
         // Closing and deleting the files is slow, and this may be a thread that serves clients.
-        if let (Some(incoming), Some(runtime)) = (self.incoming.take(), &self.blocking_handle) {
-            drop(runtime.spawn_blocking(move || drop(incoming)));
+        if let (Some(records), Some(runtime)) = (self.records.take(), &self.blocking_handle) {
+            drop(runtime.spawn_blocking(move || drop(records)));
         }
     }
 }
 
-/// Downloads a namespace's snapshot into a staging area of the open `store`, and verifies it against the
-/// manifest. Its access control entries come from the meta partition's snapshot.
-/// `fetched` counts the bytes downloaded. Each request takes one of `permits`, which concurrent
-/// restores on this node share.
-pub async fn fetch(
-    source: &RestoreSource,
-    location: &NamespaceLocation,
-    store: Arc<dyn PartitionStore>,
-    env: &Env,
-    permits: &Permits,
-    fetched: Arc<AtomicU64>,
-) -> Result<FetchedNamespace, RestoreError> {
-    let download = async |id: SnapshotId, fetched| {
-        let store = store.clone();
-        let incoming = env.blocking.run(move || store.receive()).await.flatten();
-        let sink = CountingSink {
-            incoming: incoming.map_err(|error| source.classify_open_error(id, error))?,
-            fetched,
-            failed: Arc::default(),
-        };
-        sink.download(source, id, permits).await
-    };
-    let mut access = Vec::new();
-    if let Some(id) = source.access_snapshot().filter(|_| !location.is_service) {
-        let (mut incoming, manifest) = download(id, Arc::default()).await?;
-        let namespace = location.space.namespace;
-        let read = env.blocking.run(move || {
-            verify_download(&mut *incoming, &manifest)?;
-            auth::in_namespaces(&*incoming.view()?, |id| id == namespace.0).map_err(io::Error::other)
-        });
-        access = read
-            .await
-            .flatten()
-            .map_err(|error| source.classify_open_error(id, error))?;
-    }
-    let open_error = |error| source.classify_open_error(location.snapshot, error);
-    let (incoming, manifest) = download(location.snapshot, fetched).await?;
-    let location = *location;
-    let token = env.rng.nonzero();
-    let runtime = match env.blocking {
-        Blocking::Pool => Some(Handle::current()),
-        Blocking::Inline => None,
-    };
-    let copied = env
-        .blocking
-        .run(move || open(incoming, &manifest, &location, access, token, runtime));
-    let mut fetched = copied.await.flatten().map_err(open_error)?.ok_or_else(|| {
-        let text = "the namespace is incomplete: it was being restored when the snapshot was taken";
-        source.set_error(Cause::Invalid(text.to_owned()))
-    })?;
-    fetched.copy.set_time(env.clock.wall_ms());
-    Ok(fetched)
+/// What the meta partition holds about a namespace.
+struct Entry {
+    space: Space,
+    partition: PartitionId,
+    settings: Option<NamespaceSettings>,
+    services: Vec<String>,
+    access: Vec<auth::Entry>,
 }
 
-/// Verifies and opens the download. Returns `None` if the namespace was itself being restored. Blocks.
-fn open(
-    mut incoming: Box<dyn IncomingCheckpoint>,
-    manifest: &Manifest,
-    location: &NamespaceLocation,
-    access: Vec<auth::Entry>,
-    token: u64,
-    runtime: Option<Handle>,
-) -> io::Result<Option<FetchedNamespace>> {
-    verify_download(&mut *incoming, manifest)?;
-    let copy = SpaceCopy::new(&*incoming.view()?, location.space, token).map_err(io::Error::other)?;
-    Ok(copy.map(|copy| FetchedNamespace {
-        incoming: Some(incoming),
-        space: location.space,
+impl Entry {
+    fn find(map: &ClusterMap, name: &str) -> Option<Entry> {
+        let known = map.namespaces.iter().find(|known| known.name == name)?;
+        let space = space_of(known);
+        let is_child = |other: &&String| service_of(other).is_some_and(|(parent, _)| parent == name);
+        let names = map.namespaces.iter().map(|other| &other.name);
+        Some(Entry {
+            space,
+            partition: map.partition_of(space.slot),
+            settings: known.settings,
+            services: names.filter(is_child).cloned().collect(),
+            access: Vec::new(),
+        })
+    }
+
+    async fn read(workspace: &Workspace, source: &RestoreSource, name: &str) -> Result<Entry, RestoreError> {
+        let time = source.time_ms().map(format_time);
+        let place = time
+            .as_ref()
+            .map_or_else(|| "in the set".to_owned(), |time| format!("at {time}"));
+        let mut entry = Entry::find(source.map(), name);
+        if time.is_some() || (service_of(name).is_none() && source.has_access_control()) {
+            let partition = PartitionId::META;
+            let uncounted = Workspace {
+                fetched: Default::default(),
+                ..workspace.clone()
+            };
+            let records = uncounted.load(source, partition).await?;
+            let name = name.to_owned();
+            let read = workspace.blocking.run(move || {
+                // A set's own map is newer than its snapshot of the meta partition, but older than a replayed one.
+                if time.is_some() {
+                    entry = Entry::find(&meta::read(&*records)?, &name);
+                }
+                if let Some(entry) = &mut entry {
+                    entry.access = auth::in_namespaces(&*records, |id| id == entry.space.namespace.0)?;
+                }
+                Ok::<_, ViewError>(entry)
+            });
+            let read = read.await.and_then(|entry| entry.map_err(io::Error::other));
+            entry = read.map_err(|source| RestoreError::Disk { partition, source })?;
+        }
+        entry.ok_or_else(|| source.not_found(name, &place))
+    }
+}
+
+/// Downloads a namespace or a service as it is in the source, or else at `revision`. Its access control entries come from
+/// the meta partition.
+pub(crate) async fn fetch(
+    workspace: &Workspace,
+    mut source: RestoreSource,
+    name: &str,
+    revision: Option<i64>,
+    env: &Env,
+) -> Result<FetchedNamespace, RestoreError> {
+    let mut records = None;
+    if let Some(revision) = revision {
+        let found = revision::find(workspace, &source, name, revision).await?;
+        source = found.source;
+        records = Some(found.records);
+    }
+    let entry = Entry::read(workspace, &source, name).await?;
+    let partition = entry.partition;
+    let records = match records {
+        Some(records) => records,
+        None => workspace.load(&source, partition).await?,
+    };
+    let disk = |error: ViewError| RestoreError::Disk {
+        partition,
+        source: io::Error::other(error),
+    };
+    if ownership::read(&*records)
+        .map_err(disk)?
+        .holding(entry.space.slot)
+        .is_none()
+    {
+        let text =
+            format!("partition {partition} lacks the namespace at that time; the clocks may have disagreed");
+        return Err(source.set_error(Cause::Invalid(text)));
+    }
+    let copy = SpaceCopy::new(&*records, entry.space, env.rng.nonzero()).map_err(disk)?;
+    let mut copy = copy.ok_or_else(|| {
+        let text = "the namespace is incomplete: it was being restored at that time";
+        source.set_error(Cause::Invalid(text.to_owned()))
+    })?;
+    if copy.metadata().deleted && source.time_ms().is_some() {
+        return Err(source.not_found(name, "at that time"));
+    }
+    copy.set_time(env.clock.wall_ms());
+    Ok(FetchedNamespace {
+        records: Some(records),
+        source,
+        settings: entry.settings,
+        services: entry.services,
+        space: entry.space,
         copy,
-        access,
-        blocking_handle: runtime,
-    }))
+        access: entry.access,
+        blocking_handle: match env.blocking {
+            Blocking::Pool => Some(Handle::current()),
+            Blocking::Inline => None,
+        },
+    })
 }
 
 impl FetchedNamespace {
@@ -144,7 +188,7 @@ impl FetchedNamespace {
         blocking: Blocking,
     ) -> io::Result<(FetchedNamespace, Option<Restore>)> {
         let read = move || {
-            let step = self.copy.step(&*view(&self.incoming)?);
+            let step = self.copy.step(view(&self.records));
             let step = step.map_err(io::Error::other)?;
             Ok((self, step))
         };
@@ -158,7 +202,7 @@ impl FetchedNamespace {
         blocking: Blocking,
     ) -> io::Result<(FetchedNamespace, Import)> {
         let read = move || {
-            let step = entity::read::export(&*view(&self.incoming)?, self.space, Some(&previous));
+            let step = entity::read::export(view(&self.records), self.space, Some(&previous));
             Ok((self, step.map_err(io::Error::other)?))
         };
         blocking.run(read).await.flatten()
@@ -171,7 +215,7 @@ impl FetchedNamespace {
         blocking: Blocking,
     ) -> io::Result<(FetchedNamespace, Option<DesiredService>)> {
         let read = move || {
-            let desired = desired_service(&*view(&self.incoming)?, self.space);
+            let desired = desired_service(view(&self.records), self.space);
             Ok((self, desired.map_err(io::Error::other)?))
         };
         blocking.run(read).await.flatten()
@@ -191,7 +235,6 @@ fn desired_service(view: &dyn View, space: Space) -> Result<Option<DesiredServic
     }))
 }
 
-fn view(incoming: &Option<Box<dyn IncomingCheckpoint>>) -> io::Result<Box<dyn View + Send + '_>> {
-    let incoming = incoming.as_ref().expect("the download is only taken in drop");
-    incoming.view()
+fn view(records: &Option<Box<dyn ScratchState>>) -> &dyn View {
+    records.as_deref().expect("the download is only taken in drop")
 }

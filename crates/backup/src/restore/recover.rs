@@ -160,6 +160,9 @@ impl Recovery {
             }
             sources.insert(partition, source);
         }
+        if let Some(set) = &set {
+            slots::add_superseded_snapshots(&map, &mut sources, set);
+        }
         let losses = slots::locate(&mut map, &sources, set.as_ref().map(RestoreSource::map));
         let is_mapped = |id: &PartitionId| map.partitions.iter().any(|mapped| mapped.id == id.0);
         let sources: Vec<(PartitionId, Source)> =
@@ -177,12 +180,7 @@ impl Recovery {
         let describe = |(partition, source): &(PartitionId, Source)| {
             PartitionReport::new(*partition, source, complete.contains(partition), &map, &losses)
         };
-        warnings.extend(slots::warnings(
-            &map,
-            &losses,
-            &sources,
-            set.as_ref().map(RestoreSource::map),
-        ));
+        warnings.extend(slots::warnings(&map, &losses));
         let contents = set.as_ref().map(RestoreSource::contents);
         warnings.extend(
             contents
@@ -235,7 +233,14 @@ impl Recovery {
                 ),
                 repository: self.set.as_ref().map(RestoreSource::repository),
             };
-            Ok(cluster::create(host, self.map.clone(), origin, self.report.bytes(), fill).await?)
+            Ok(cluster::create(
+                host,
+                cluster::MapSource::Known(Box::new(self.map.clone())),
+                origin,
+                self.report.bytes(),
+                fill,
+            )
+            .await?)
         })
     }
 
@@ -257,7 +262,7 @@ impl Recovery {
                     written.await
                 }
                 Source::Snapshot(id, _) => {
-                    snapshots.push(*id);
+                    snapshots.push((partition, id.partition));
                     Ok(())
                 }
                 Source::Lost => {

@@ -1,19 +1,22 @@
 //! Selects the set to restore and describes its contents. Only manifests are read, and nothing is written.
 
+mod point_in_time;
+
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use env::Env;
 use futures::{StreamExt, stream};
-use machine::command::NamespaceSettings;
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, Namespace, service_of};
 use serde::Serialize;
 use snapshot::{CatalogEntry, Cause, Error, Keys, Manifest, Repository, SetId, SetManifest, SnapshotId};
 use types::epoch::{AUTH_SINCE, CLUSTER_VERSION};
-use types::{ClusterId, NamespaceId, Slot, SnapshotSetId, limits};
+use types::{ClusterId, NamespaceId, PartitionId, Slot, SnapshotSetId, limits};
 
 use super::RestoreError;
+use super::timeline::Timeline;
 use crate::snapshotter::{decode_map, sets};
 
 /// Selects a snapshot set.
@@ -25,14 +28,26 @@ pub enum SetSelector {
     Number(SnapshotSetId),
     /// The latest complete set created at or before this time, in Unix milliseconds.
     Until(u64),
+    /// A set and the archived log after it.
+    PointInTime {
+        /// The time through which the log is replayed, in Unix milliseconds. `u64::MAX` selects the latest.
+        time_ms: u64,
+        /// The set to start from. By default, the newest that precedes the time.
+        set: Option<SnapshotSetId>,
+    },
 }
 
 /// A set whose manifests are readable and complete. Its data files have not been checked yet.
+#[derive(Clone)]
 pub struct RestoreSource {
     url: String,
     repository: Repository,
-    chosen: ChosenSet,
-    snapshots: Vec<(SnapshotId, Manifest)>,
+    chosen: Arc<ChosenSet>,
+    snapshots: Arc<[(SnapshotId, Manifest)]>,
+    /// The archive that continues the set, and the time through which it is replayed.
+    replay: Option<(Arc<Timeline>, u64)>,
+    /// A warning, if the latest time of the archive is requested and a set is later.
+    newer_set: Option<String>,
 }
 
 /// A summary of what a set would restore.
@@ -56,6 +71,10 @@ pub struct SetContents {
     pub passed_over: Vec<String>,
     /// The ids of the keys that encrypt the set. Empty if it is not encrypted.
     pub key_ids: Vec<String>,
+    /// The time through which the archived log is replayed, in Unix milliseconds. The other fields describe the set.
+    pub restored_to_ms: Option<u64>,
+    /// Size of that part of the archive.
+    pub log_bytes: u64,
 }
 
 /// A namespace of a set and its revision.
@@ -74,10 +93,6 @@ pub struct NamespaceLocation {
     pub snapshot: SnapshotId,
     /// The namespace's key space in that snapshot.
     pub space: Space,
-    /// Whether it is the key space of a service.
-    pub is_service: bool,
-    /// Its settings in the set's cluster map.
-    pub settings: Option<NamespaceSettings>,
     /// Its revision in the snapshot, or 1 if it was never written to.
     pub revision: i64,
     /// Size of the whole partition's snapshot.
@@ -131,6 +146,17 @@ impl RestoreSource {
         url: &str,
         selector: SetSelector,
     ) -> Result<RestoreSource, RestoreError> {
+        let SetSelector::PointInTime { time_ms, set } = selector else {
+            return RestoreSource::from_set(repository, url, selector).await;
+        };
+        RestoreSource::from_archive(repository, url, time_ms, set).await
+    }
+
+    async fn from_set(
+        repository: Repository,
+        url: &str,
+        selector: SetSelector,
+    ) -> Result<RestoreSource, RestoreError> {
         let chosen = choose(url, sets(&repository).await?, selector)?;
         let repository = repository.requiring_encryption(!chosen.set.key_ids.is_empty());
         let read = chosen.set.ids().map(|id| {
@@ -146,16 +172,18 @@ impl RestoreSource {
         Ok(RestoreSource {
             url: url.to_owned(),
             repository,
-            chosen,
-            snapshots,
+            chosen: Arc::new(chosen),
+            snapshots: snapshots.into(),
+            replay: None,
+            newer_set: None,
         })
     }
 
     /// Summarizes what the set would restore.
     pub fn contents(&self) -> SetContents {
-        let ChosenSet { set, map, .. } = &self.chosen;
+        let ChosenSet { set, map, .. } = &*self.chosen;
         let mut revisions = BTreeMap::new();
-        for (id, manifest) in &self.snapshots {
+        for (id, manifest) in self.snapshots.iter() {
             let found = manifest.revisions.iter();
             revisions.extend(found.map(|entry| ((id.partition, entry.namespace), entry.revision)));
         }
@@ -175,8 +203,16 @@ impl RestoreSource {
             partitions: self.snapshots.len(),
             bytes: self.size_bytes(),
             namespaces: keys.collect(),
-            passed_over: self.chosen.passed_over.clone(),
+            passed_over: self
+                .chosen
+                .passed_over
+                .iter()
+                .chain(&self.newer_set)
+                .cloned()
+                .collect(),
             key_ids: set.key_ids.clone(),
+            restored_to_ms: self.time_ms(),
+            log_bytes: self.log_bytes(),
         }
     }
 
@@ -187,15 +223,7 @@ impl RestoreSource {
         let partition = map.partition_of(Slot::of_namespace(name));
         let taken = self.snapshots.iter().find(|(id, _)| id.partition == partition);
         let (Some(known), Some((id, manifest))) = (known, taken) else {
-            let what = if service_of(name).is_some() {
-                "service"
-            } else {
-                "namespace"
-            };
-            return Err(RestoreError::NotFound {
-                url: self.url.clone(),
-                what: format!("{what} '{name}' in set {}", self.chosen.set.number),
-            });
+            return Err(self.not_found(name, &format!("in set {}", self.chosen.set.number)));
         };
         let revision = manifest
             .revisions
@@ -204,18 +232,27 @@ impl RestoreSource {
         Ok(NamespaceLocation {
             snapshot: *id,
             space: space_of(known),
-            is_service: service_of(name).is_some(),
-            settings: known.settings,
             revision: revision.map_or(1, |entry| entry.revision),
             size_bytes: manifest.size_bytes(),
         })
     }
 
-    /// The snapshot that holds the access control entries, unless the set predates them.
-    pub(super) fn access_snapshot(&self) -> Option<SnapshotId> {
-        let meta = self.snapshot(types::PartitionId::META);
-        meta.filter(|_| self.map().version() >= AUTH_SINCE)
-            .map(|(id, _)| *id)
+    /// The error for a namespace or a service that does not exist in this `place`.
+    pub(super) fn not_found(&self, name: &str, place: &str) -> RestoreError {
+        let kind = if service_of(name).is_some() {
+            "service"
+        } else {
+            "namespace"
+        };
+        RestoreError::NotFound {
+            url: self.url.clone(),
+            what: format!("{kind} '{name}' {place}"),
+        }
+    }
+
+    /// Whether the meta partition can have access control entries.
+    pub(super) fn has_access_control(&self) -> bool {
+        self.map().version() >= AUTH_SINCE
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
@@ -226,16 +263,16 @@ impl RestoreSource {
         &self.repository
     }
 
+    pub(crate) fn set(&self) -> &SetManifest {
+        &self.chosen.set
+    }
+
     pub(super) fn map(&self) -> &ClusterMap {
         &self.chosen.map
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = SnapshotId> + '_ {
-        self.snapshots.iter().map(|(id, _)| *id)
-    }
-
     /// Returns a partition's snapshot.
-    pub(super) fn snapshot(&self, partition: types::PartitionId) -> Option<&(SnapshotId, Manifest)> {
+    pub(super) fn snapshot(&self, partition: PartitionId) -> Option<&(SnapshotId, Manifest)> {
         self.snapshots.iter().find(|(id, _)| id.partition == partition)
     }
 
@@ -333,7 +370,7 @@ fn choose(
         (SetSelector::Number(set), _) => set.0 == *number,
         // Nor does a missing key.
         (_, Err(error)) if matches!(error.cause, Cause::MissingKey(_)) => true,
-        (SetSelector::Latest, read) => read.is_ok(),
+        (SetSelector::Latest | SetSelector::PointInTime { .. }, read) => read.is_ok(),
         (SetSelector::Until(wall_ms), read) => {
             read.as_ref().is_ok_and(|(_, set)| set.created_wall_ms <= wall_ms)
         }
@@ -343,7 +380,7 @@ fn choose(
     let Some(index) = index else {
         let what = match selector {
             SetSelector::Number(set) => format!("set {set}"),
-            SetSelector::Latest => "snapshot set".to_owned(),
+            SetSelector::Latest | SetSelector::PointInTime { .. } => "snapshot set".to_owned(),
             SetSelector::Until(_) => "snapshot set created at or before that time".to_owned(),
         };
         let url = url.to_owned();
@@ -355,7 +392,7 @@ fn choose(
     let (map, set) = read.map_err(|error| set_error(number, before, error))?;
     let errors = newer.into_iter().filter_map(|(_, read)| read.err());
     let passed_over = match selector {
-        SetSelector::Number(_) => Vec::new(),
+        SetSelector::Number(_) | SetSelector::PointInTime { .. } => Vec::new(),
         SetSelector::Latest | SetSelector::Until(_) => errors.map(|error| error.to_string()).collect(),
     };
     Ok(ChosenSet {

@@ -1,7 +1,7 @@
 //! `Snapshots.RestoreNamespace`: restores a namespace or a service into the running cluster under a new name.
 //!
 //! ```text
-//! find the set --> download the partition's snapshot --> write its records through the target's Raft log
+//! find the set --> download the partition's snapshot, and replay the archive --> write its records through the target's Raft log
 //! ```
 //!
 //! Polling the response stream drives the restore, so it stops when the client disconnects. For a service,
@@ -33,7 +33,7 @@ use types::{ClusterId, PartitionId, SnapshotSetId};
 
 use super::{Service, refusal};
 use crate::access;
-use crate::restore::{FetchedNamespace, NamespaceLocation, RestoreError, RestoreSource, SetSelector, fetch};
+use crate::restore::{FetchedNamespace, RestoreError, RestoreSource, SetSelector, Workspace, fetch};
 use crate::snapshotter::Snapshotter;
 use crate::status::restore_status;
 
@@ -57,8 +57,9 @@ struct RestoreCall {
 /// The next stage of the restore.
 enum Stage {
     Find,
-    Fetch(Box<RestoreSource>, NamespaceLocation),
-    Wait(Fetching, NamespaceLocation),
+    /// It holds the size of the snapshot, if the set has the namespace.
+    Fetch(Box<RestoreSource>, u64),
+    Wait(Fetching),
     Fill(Box<FetchedNamespace>, KeySpace),
     /// Copies a service's entities. It holds the last step that was applied.
     Import(Box<FetchedNamespace>, KeySpace, Import),
@@ -76,7 +77,9 @@ pub(super) fn restore(
     request: v1::RestoreNamespaceRequest,
     initiator: Initiator,
 ) -> Result<RpcStream<v1::NamespaceRestore>, ServerError> {
-    if let Some(text) = validate_names(&request.namespace, &request.new_name) {
+    if let Some(text) =
+        validate_names(&request.namespace, &request.new_name).or_else(|| validate_point(&request))
+    {
         return Err(ServerError::Invalid { text });
     }
     let call = RestoreCall {
@@ -101,14 +104,46 @@ fn validate_names(old: &str, new: &str) -> Option<String> {
     }
 }
 
+/// Returns an error message if the request names its point in time in ways that exclude each other.
+fn validate_point(request: &v1::RestoreNamespaceRequest) -> Option<String> {
+    let text = match request.to_revision {
+        ..0 => "a revision is at least 1",
+        0 if request.to_ms != 0 && request.until_ms != 0 => "to_ms and until_ms exclude each other",
+        0 => return None,
+        _ if service_of(&request.namespace).is_some() => {
+            "a service can be restored to a time, but not to a revision"
+        }
+        _ if request.to_ms != 0 || request.until_ms != 0 || request.set != 0 || request.dry_run => {
+            "to_revision excludes to_ms, until_ms, set and dry_run"
+        }
+        _ => return None,
+    };
+    Some(text.to_owned())
+}
+
+fn selector(request: &v1::RestoreNamespaceRequest) -> SetSelector {
+    let set = Some(SnapshotSetId(request.set)).filter(|set| set.0 != 0);
+    let time_ms = if request.to_revision == 0 {
+        request.to_ms
+    } else {
+        u64::MAX
+    };
+    match set {
+        _ if time_ms != 0 => SetSelector::PointInTime { time_ms, set },
+        Some(set) => SetSelector::Number(set),
+        None if request.until_ms != 0 => SetSelector::Until(request.until_ms),
+        None => SetSelector::Latest,
+    }
+}
+
 async fn next(
     mut call: RestoreCall,
     stage: Stage,
 ) -> Result<Option<(v1::NamespaceRestore, (RestoreCall, Stage))>, Status> {
     let next = match stage {
         Stage::Find => call.find().await?,
-        Stage::Fetch(source, location) => call.fetch(*source, location)?,
-        Stage::Wait(fetching, location) => call.wait(fetching, location).await?,
+        Stage::Fetch(source, size_bytes) => call.fetch(*source, size_bytes)?,
+        Stage::Wait(fetching) => call.wait(fetching).await?,
         Stage::Fill(fetched, space) => call.fill(*fetched, space).await?,
         Stage::Import(fetched, space, previous) => call.import(*fetched, space, previous).await?,
         Stage::Done => return Ok(None),
@@ -131,11 +166,7 @@ impl RestoreCall {
         let request = self.request.clone();
         let env = self.service.core().env().clone();
         let finding = self.snapshotter.spawn(async move {
-            let selector = match (request.set, request.until_ms) {
-                (0, 0) => SetSelector::Latest,
-                (0, until_ms) => SetSelector::Until(until_ms),
-                (set, _) => SetSelector::Number(SnapshotSetId(set)),
-            };
+            let selector = selector(&request);
             let cluster = Some(ClusterId(request.cluster_id)).filter(|id| id.0 != 0);
             let source = if request.from.is_empty() {
                 let own = snapshotter.repository().await?;
@@ -144,11 +175,17 @@ impl RestoreCall {
             } else {
                 RestoreSource::find(&request.from, snapshotter.keys().await?, cluster, selector, &env).await?
             };
-            let location = source.locate(&request.namespace)?;
-            Ok::<_, RestoreError>((source, location))
+            Ok::<_, RestoreError>((source.contents(), source))
         });
-        let (source, location) = finding.await.map_err(stopping_status)?.map_err(restore_status)?;
-        let from = source.contents();
+        let (from, source) = finding.await.map_err(stopping_status)?.map_err(restore_status)?;
+        // Only the replay tells whether the namespace exists at a later time, and its revision then.
+        let location = match source.locate(&self.request.namespace) {
+            Err(error) if source.time_ms().is_none() => return Err(restore_status(error)),
+            location => location.ok(),
+        };
+        let size_bytes = location.map_or(0, |location| location.size_bytes);
+        let log_bytes = location.map_or(0, |location| source.log_bytes_of(location.snapshot.partition));
+        let in_set = location.filter(|_| source.time_ms().is_none());
         let is_child =
             |name: &String| service_of(name).is_some_and(|(parent, _)| parent == self.request.namespace);
         let names = from.namespaces.into_iter().map(|entry| entry.namespace);
@@ -159,14 +196,15 @@ impl RestoreCall {
             set: from.set,
             taken_ms: from.taken_ms,
             passed_over: from.passed_over,
-            revision: location.revision,
-            bytes: location.size_bytes,
+            revision: in_set.map_or(0, |location| location.revision),
+            bytes: size_bytes + log_bytes,
+            restored_to_ms: from.restored_to_ms.unwrap_or(0),
             ..v1::NamespaceRestore::default()
         };
         Ok(if self.request.dry_run {
             Stage::Done
         } else {
-            Stage::Fetch(Box::new(source), location)
+            Stage::Fetch(Box::new(source), size_bytes)
         })
     }
 
@@ -192,11 +230,11 @@ impl RestoreCall {
         }
     }
 
-    fn fetch(&mut self, source: RestoreSource, location: NamespaceLocation) -> Result<Stage, Status> {
+    fn fetch(&mut self, source: RestoreSource, size_bytes: u64) -> Result<Stage, Status> {
         let core = self.service.core();
         let free_bytes = core.disk_guard().free_bytes();
-        if core.disk_guard().is_full() || free_bytes / 2 < location.size_bytes {
-            let needed_bytes = location.size_bytes.saturating_mul(2);
+        if core.disk_guard().is_full() || free_bytes / 2 < size_bytes {
+            let needed_bytes = size_bytes.saturating_mul(2);
             return Err(restore_status(RestoreError::InsufficientSpace {
                 needed_bytes,
                 free_bytes,
@@ -208,29 +246,53 @@ impl RestoreCall {
             .store();
         let env = core.env().clone();
         let bytes = Arc::<AtomicU64>::default();
-        let permits = self.snapshotter.scheduler().upload.clone();
-        let fetched = bytes.clone();
+        let disk_guard = core.disk_guard().clone();
+        let check_space = move |needed_bytes: u64| {
+            // Stop well before clients' writes would be rejected.
+            if disk_guard.is_full() || disk_guard.free_bytes().saturating_sub(needed_bytes) < free_bytes / 4 {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            Ok(())
+        };
+        let workspace = Workspace {
+            receive: Arc::new(move || store.receive()),
+            check: Arc::new(check_space),
+            blocking: env.blocking,
+            permits: self.snapshotter.scheduler().upload.clone(),
+            fetched: bytes.clone(),
+        };
+        let name = self.request.namespace.clone();
+        let revision = Some(self.request.to_revision).filter(|revision| *revision != 0);
         let task = self
             .snapshotter
-            .spawn(async move { fetch(&source, &location, store, &env, &permits, fetched).await });
+            .spawn(async move { fetch(&workspace, source, &name, revision, &env).await });
         "fetching".clone_into(&mut self.progress.state);
-        Ok(Stage::Wait(Fetching { task, bytes }, location))
+        Ok(Stage::Wait(Fetching { task, bytes }))
     }
 
-    async fn wait(&mut self, mut fetching: Fetching, location: NamespaceLocation) -> Result<Stage, Status> {
+    async fn wait(&mut self, mut fetching: Fetching) -> Result<Stage, Status> {
         let ended = timeout(PROGRESS_INTERVAL, &mut fetching.task).await;
         self.progress.bytes_fetched = fetching.bytes.load(Ordering::Relaxed);
+        self.progress.bytes = self.progress.bytes.max(self.progress.bytes_fetched);
         let Ok(fetched) = ended else {
-            return Ok(Stage::Wait(fetching, location));
+            return Ok(Stage::Wait(fetching));
         };
         let fetched = fetched.map_err(stopping_status)?.map_err(restore_status)?;
+        if let Some(time_ms) = fetched.source.time_ms() {
+            let set = fetched.source.set();
+            self.progress.set = set.number;
+            self.progress.taken_ms = set.created_wall_ms;
+            self.progress.restored_to_ms = time_ms;
+            self.progress.revision = fetched.metadata().revision;
+            self.progress.omitted_services.clone_from(&fetched.services);
+        }
         if let Some((namespace, name)) = service_of(&self.request.new_name) {
             return self.create(fetched, namespace.to_owned(), name.to_owned()).await;
         }
         access::check_version(self.service.core(), &fetched.access)?;
         self.progress.keys = fetched.metadata().keys;
         "filling".clone_into(&mut self.progress.state);
-        let space = create_target(&self.service, &self.request.new_name, location.settings).await?;
+        let space = create_target(&self.service, &self.request.new_name, fetched.settings).await?;
         Ok(Stage::Fill(Box::new(fetched), space))
     }
 

@@ -2,7 +2,10 @@
 //!
 //! Each partition is downloaded, its files are hashed, and its state hash is recomputed from every record.
 //! The download is deleted afterwards. If a partition does not fit on the disk, only its file hashes are
-//! checked, and the response says so. Verification shares the node's transfer permits with uploads.
+//! checked, and the response says so. Verification shares the node's transfer permits with uploads. `archive`
+//! checks the archived log that follows the set.
+
+mod archive;
 
 use std::io;
 use std::pin::Pin;
@@ -17,6 +20,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use types::PartitionId;
 
+use self::archive::LogCheck;
 use super::{Service, set};
 use crate::snapshotter::{Snapshotter, verify_download};
 use crate::status::repository_status;
@@ -43,6 +47,7 @@ pub(super) fn verify(service: &Service, request: v1::VerifySnapshotRequest) -> R
             .query_repository(find)
             .await
             .map_err(repository_status)?;
+        let log = Arc::new(LogCheck::new(set.clone()));
         let is_in_set = |partition: &&u32| set.snapshots.iter().any(|member| member.partition == **partition);
         if let Some(unknown) = request.partitions.iter().find(|partition| !is_in_set(partition)) {
             let text = format!("set {} has no snapshot of partition {unknown}", set.number);
@@ -57,8 +62,10 @@ pub(super) fn verify(service: &Service, request: v1::VerifySnapshotRequest) -> R
         let is_encrypted = !set.key_ids.is_empty();
         let members = set.snapshots.into_iter().filter(is_requested);
         let (small, large): (Vec<SetMember>, Vec<SetMember>) = members.partition(is_small);
-        let check =
-            move |member: SetMember| check(core.clone(), snapshotter.clone(), member, sample, is_encrypted);
+        let check = move |member: SetMember| {
+            let snapshot = check(core.clone(), snapshotter.clone(), member, sample, is_encrypted);
+            check_log(snapshotter.clone(), log.clone(), snapshot)
+        };
         let small = stream::iter(small)
             .map(check.clone())
             .buffer_unordered(PARTITION_CONCURRENCY);
@@ -112,6 +119,32 @@ async fn check(
     v1::VerifiedSnapshot {
         partition: id.partition.0,
         ..checked.unwrap_or_else(|error| failed(&error))
+    }
+}
+
+/// Adds the check of the archived log to that of a snapshot, if that was read in full and is intact.
+async fn check_log(
+    snapshotter: Arc<Snapshotter>,
+    log: Arc<LogCheck>,
+    snapshot: impl Future<Output = v1::VerifiedSnapshot>,
+) -> v1::VerifiedSnapshot {
+    let verified = snapshot.await;
+    if !matches!(verified.state(), v1::Integrity::Whole | v1::Integrity::Hashed) {
+        return verified;
+    }
+    let partition = verified.partition;
+    let permits = snapshotter.scheduler().upload.clone();
+    let work = move |repository| async move { log.run(repository, PartitionId(partition), &permits).await };
+    match snapshotter.with_repository(work).await {
+        Ok(segments) => v1::VerifiedSnapshot {
+            segments: segments.len() as u32,
+            bytes: verified.bytes + segments.iter().map(|segment| segment.size_bytes).sum::<u64>(),
+            ..verified
+        },
+        Err(error) => v1::VerifiedSnapshot {
+            partition,
+            ..failed(&error)
+        },
     }
 }
 

@@ -1,6 +1,7 @@
 //! One attempt to move slots, which the source's leader runs from start to end.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use machine::ViewError;
@@ -31,6 +32,13 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A copy is given up once it has sent this many times the slots' initial size, plus the allowance.
 const MAX_COPIES: u64 = 4;
 const COPY_ALLOWANCE_BYTES: u64 = 256 << 20;
+/// A copy is throttled until it has sent this many times the slots' initial size, or its backlog has reached this size.
+const MAX_THROTTLED_COPIES: u64 = 2;
+const MAX_THROTTLED_BACKLOG_BYTES: usize = MOVE_BACKLOG_BYTES / 16;
+/// A copy is not throttled once no client has written for this long.
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+/// The longest pause after a throttled step.
+const MAX_PAUSE: Duration = Duration::from_millis(20);
 /// Delay before a step is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a step is retried.
@@ -245,13 +253,27 @@ impl Attempt<'_> {
     /// Copies the slots until little is left to do while they are frozen.
     async fn copy(&mut self, changes: &Subscription<'_>, size_bytes: u64) -> Result<SlotCopy, AttemptError> {
         let mut copy = SlotCopy::new(&self.entry.slots);
+        let mut written_at = None;
         while !copy.has_scanned() {
             // History that is appended ahead of the copy is no backlog, but can keep it from ending.
             if self.copied_bytes > MAX_COPIES * size_bytes + COPY_ALLOWANCE_BYTES {
                 return Err(AttemptError::Outrun);
             }
+            let started = Instant::now();
+            let revisions = self.revisions();
             copy = self.copy_step(copy, changes).await?;
+            if copy.is_throttled {
+                sleep(started.elapsed().min(MAX_PAUSE)).await;
+            }
+            // Clients come first, unless they write so much to the slots that a throttled copy would never end.
+            let keeps_up = self.copied_bytes < MAX_THROTTLED_COPIES * size_bytes
+                && copy.backlog_bytes() < MAX_THROTTLED_BACKLOG_BYTES;
+            if self.revisions() != revisions {
+                written_at = Some(Instant::now());
+            }
+            copy.is_throttled = keeps_up && written_at.is_some_and(|at| at.elapsed() < QUIET_PERIOD);
         }
+        copy.is_throttled = false;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             copy = self.copy_step(copy, changes).await?;
@@ -268,6 +290,11 @@ impl Attempt<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         }
+    }
+
+    /// The number of clients' writes that this node has applied.
+    fn revisions(&self) -> u64 {
+        self.core.metrics().revisions.load(Ordering::Relaxed)
     }
 
     async fn copy_step(

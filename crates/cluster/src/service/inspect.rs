@@ -61,6 +61,7 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
     let map = core.map();
     let request = proto::peer::StatusAsk {
         certificates: true,
+        load: true,
         ..Default::default()
     };
     let reports = without_stale_leaders(core.collect_detailed_reports(&request).await);
@@ -109,6 +110,9 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
         problems,
         certificate_expires_wall_ms: expiries.filter(|ms| *ms != 0).min().unwrap_or(0),
         certificates: certificates.collect(),
+        notices: core.hooks().flat_map(|hooks| hooks.notices(&reports)).collect(),
+        time_ms: core.raft().time_ms(),
+        auto_partitioning: cluster.auto_partitioning,
     }
 }
 

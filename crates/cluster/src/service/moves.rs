@@ -62,6 +62,25 @@ pub(super) async fn cancel(
         .map_err(ServerError::after_write)
 }
 
+/// Implements `Cluster.SetAutoPartitioning`.
+pub(super) async fn set_automatic(
+    meta: &MetaWriter,
+    request: v1::SetAutoPartitioningRequest,
+) -> Result<(), ServerError> {
+    meta.core.read_map().await?;
+    check_version(&meta.core.map())?;
+    let change = move_change(MoveChange::SetAutomatic(request.enabled));
+    meta.change(change, request.session).await.map(drop)
+}
+
+fn check_version(map: &ClusterMap) -> Result<(), ServerError> {
+    if map.version() < types::epoch::SLOT_MOVES_SINCE {
+        let text = "slots cannot move until all nodes are upgraded";
+        return Err(failed_precondition(text.to_owned()));
+    }
+    Ok(())
+}
+
 /// Implements `Cluster.ListSlotMoves`.
 pub(super) async fn list(core: &Core) -> Result<v1::ListSlotMovesResponse, ServerError> {
     core.read_map().await?;
@@ -134,11 +153,7 @@ async fn plan(core: &Core, operation: Option<Operation>) -> Result<SlotMove, Ser
     let operation = operation.ok_or_else(|| invalid("the request has no operation"))?;
     core.read_map().await?;
     let map = core.map();
-    if map.version() < types::epoch::SLOT_MOVES_SINCE {
-        return Err(failed_precondition(
-            "slots cannot move until all nodes are upgraded".to_owned(),
-        ));
-    }
+    check_version(&map)?;
     let (source, target) = match &operation {
         Operation::Split(split) => (check_data_partition(&map, split.partition)?, None),
         Operation::Merge(merge) => (check_data_partition(&map, merge.partition)?, Some(merge.into)),

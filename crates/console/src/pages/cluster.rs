@@ -29,7 +29,7 @@ const KEY_SPACES_PER_PAGE: usize = 50;
 pub(super) fn routes() -> Router {
     Router::new()
         .route("/console/cluster", get(cluster))
-        .route("/console/cluster/moves", get(moves::page))
+        .merge(moves::routes())
         .route("/console/cluster/partitions/{id}", get(partition))
         .route("/console/cluster/nodes/{id}", get(node::page))
         .route("/console/cluster/nodes/{id}/drain", action::route(drain))

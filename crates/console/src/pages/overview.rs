@@ -64,6 +64,7 @@ async fn overview(context: Context) -> PageResult {
     attention::sort(&mut items);
     let body = html! {
         (health(&status, &items))
+        @for notice in &status.notices { (ui::notice(Tone::Warn, html! { strong { "Notice:" } " " (ui::prose(notice)) })) }
         div .stats {
             (share("Nodes", status.nodes_reachable as usize, status.nodes as usize, "reachable", "cluster"))
             (share("Partitions", status.partitions_with_leader as usize, status.partitions as usize, "with a leader", "cluster"))

@@ -1,4 +1,4 @@
-//! Snapshot jobs, sets and schedules, and the action that takes a snapshot.
+//! Snapshot jobs, sets, restorable times and schedules, and the action that takes a snapshot.
 
 mod job;
 mod set;
@@ -21,7 +21,7 @@ use crate::link::Link;
 use crate::page::{Page, PageResult};
 use crate::ui::{self, Tone};
 
-/// Number of jobs, sets or schedules on one page.
+/// Number of jobs, sets, intervals or schedules on one page.
 const ROWS_PER_PAGE: usize = 10;
 /// Interval between updates while no job is running. Listing the sets reads the repository.
 const IDLE_REFRESH: Duration = Duration::from_secs(10);
@@ -73,12 +73,13 @@ async fn can_write(context: &Context) -> bool {
 }
 
 async fn snapshots(context: Context) -> PageResult {
-    let mut clients = [(); 3].map(|()| context.api.snapshots());
-    let [first, second, third] = &mut clients;
-    let (jobs, sets, schedules, can_write) = tokio::join!(
+    let mut clients = [(); 4].map(|()| context.api.snapshots());
+    let [first, second, third, fourth] = &mut clients;
+    let (jobs, sets, schedules, times, can_write) = tokio::join!(
         first.list_jobs(v1::ListSnapshotJobsRequest::default()),
         second.list_sets(v1::ListSnapshotSetsRequest {}),
         third.list_schedules(v1::ListSnapshotSchedulesRequest {}),
+        fourth.list_restorable_times(v1::ListRestorableTimesRequest {}),
         can_write(&context),
     );
     // The sets need no quorum, and they are what an operator looks for after losing it.
@@ -95,6 +96,10 @@ async fn snapshots(context: Context) -> PageResult {
         (ui::card("Sets", match sets {
             Ok(sets) => set::table(&context, sets.into_inner(), can_write),
             Err(error) => ui::unavailable("the sets", &error),
+        }))
+        (ui::card("Restorable times", match times {
+            Ok(times) => interval_table(&context, times.into_inner()),
+            Err(error) => ui::unavailable("the restorable times", &error),
         }))
         (ui::card("Schedules", match schedules {
             Ok(schedules) => schedule_table(&context, &schedules.get_ref().schedules),
@@ -144,6 +149,48 @@ fn job_table(context: &Context, mut jobs: Vec<v1::SnapshotJob>) -> Markup {
         ">Set",
     ];
     html! { (ui::table(&headings, rows)) (pager) }
+}
+
+/// The first and the last second of an interval that `restore --to` accepts. A time includes its whole second.
+fn restorable_seconds(interval: &v1::RestorableInterval) -> Option<(u64, u64)> {
+    let first = interval.from_ms / 1000;
+    let last = interval.until_ms.checked_sub(999)? / 1000;
+    (first <= last).then_some((first, last))
+}
+
+fn interval_table(context: &Context, times: v1::RestorableTimes) -> Markup {
+    let intervals: Vec<(u64, u64)> = times
+        .intervals
+        .iter()
+        .rev()
+        .filter_map(restorable_seconds)
+        .collect();
+    if intervals.is_empty() {
+        let hint = if times.archiving {
+            "The log archive continues no set yet. The cluster takes one by itself."
+        } else {
+            "Set `snapshots.archive = true` on every controller to restore to any second."
+        };
+        return ui::empty("No restorable times", hint);
+    }
+    let (shown, pager) = ui::paginate(context, "times", &intervals, ROWS_PER_PAGE);
+    let rows = html! {
+        @for (first, last) in shown {
+            tr {
+                td .nowrap { (format::date(first * 1000)) }
+                td .nowrap { (format::date(last * 1000)) }
+                td .number { (format::duration((last - first) * 1000)) }
+            }
+        }
+    };
+    html! {
+        p .muted {
+            "Restore to one of these times with " code { "holdfast restore --to TIME" } ". The log archive has "
+            (format::size(times.archive_bytes)) "."
+        }
+        (ui::table(&["From", "Until", ">Length"], rows))
+        (pager)
+    }
 }
 
 /// Joins the rules whose value is not 0.
@@ -222,4 +269,17 @@ async fn create(context: Context) -> Response {
         Ok(section().join("jobs").join(current(updates).await?.id))
     };
     action.serve(&context, request).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_seconds_that_end_within_an_interval_are_restorable() {
+        let seconds = |from_ms, until_ms| restorable_seconds(&v1::RestorableInterval { from_ms, until_ms });
+        assert_eq!(seconds(1500, 3998), Some((1, 2)));
+        assert_eq!(seconds(1500, 1999), Some((1, 1)));
+        assert_eq!(seconds(1500, 1998), None);
+    }
 }

@@ -39,6 +39,22 @@ impl Client {
         Ok(response.moves)
     }
 
+    /// Returns whether partitions are split and merged automatically, and the balancer's assessment of each. Read-only.
+    pub async fn auto_partitioning(&self) -> Result<v1::AutoPartitioning, Error> {
+        let message = v1::GetAutoPartitioningRequest {};
+        read!(self, "GetAutoPartitioning", get_auto_partitioning, message)
+    }
+
+    /// Turns automatic splits and merges on or off. Deduplicated.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if some nodes are not upgraded.
+    pub async fn set_auto_partitioning(&self, enabled: bool) -> Result<v1::AutoPartitioning, Error> {
+        let request = |session| v1::SetAutoPartitioningRequest { enabled, session };
+        write!(self, "SetAutoPartitioning", set_auto_partitioning, request)
+    }
+
     /// Ends a move, which leaves the slots where they were. Deduplicated.
     ///
     /// # Errors

@@ -245,6 +245,13 @@ impl Client {
         self.change_schedule(schedule, true).await.map(drop)
     }
 
+    /// Lists the times to which the sets and the log archive can restore the cluster. Read-only.
+    pub async fn restorable_times(&self) -> Result<v1::RestorableTimes, Error> {
+        let plan = self.plan_for_repository("Snapshots.ListRestorableTimes");
+        let send = |mut stub: Stub, request| async move { stub.list_restorable_times(request).await };
+        self.unary(plan, v1::ListRestorableTimesRequest {}, send).await
+    }
+
     /// Returns the cluster-wide limits on snapshot concurrency. Read-only.
     pub async fn snapshot_limits(&self) -> Result<v1::SnapshotLimits, Error> {
         let message = v1::GetSnapshotLimitsRequest {};

@@ -180,6 +180,8 @@ impl Cluster for Fake {
         move_slots(v1::MoveSlotsRequest) -> v1::SlotMove;
         list_slot_moves(v1::ListSlotMovesRequest) -> v1::ListSlotMovesResponse;
         cancel_slot_move(v1::CancelSlotMoveRequest) -> v1::SlotMove;
+        get_auto_partitioning(v1::GetAutoPartitioningRequest) -> v1::AutoPartitioning;
+        set_auto_partitioning(v1::SetAutoPartitioningRequest) -> v1::AutoPartitioning;
         status(v1::StatusRequest) -> v1::StatusResponse;
         list_nodes(v1::ListNodesRequest) -> v1::ListNodesResponse;
         list_partitions(v1::ListPartitionsRequest) -> v1::ListPartitionsResponse;

@@ -167,6 +167,13 @@ impl Snapshots for Fake {
         Ok(Response::new(Default::default()))
     }
 
+    async fn list_restorable_times(
+        &self,
+        _: Request<v1::ListRestorableTimesRequest>,
+    ) -> Result<Response<v1::RestorableTimes>, Status> {
+        Ok(Response::new(Default::default()))
+    }
+
     async fn get_limits(
         &self,
         _: Request<v1::GetSnapshotLimitsRequest>,

@@ -370,3 +370,18 @@ fn promote_is_a_hidden_alias() {
     assert!(Args::try_parse_from(["holdfast", "service", "promote", "web", "--wait"]).is_ok());
     assert!(!render("holdfast service --help").contains("promote"));
 }
+
+#[test]
+fn points_in_time_include_their_whole_second_unless_they_have_a_fraction() {
+    for (text, time_ms) in [
+        ("1970-01-01T00:01:05", 65_999),
+        ("1970-01-01T00:01:05.250", 65_250),
+        ("1970-01-01 00:01:05.25Z", 65_250),
+        ("1970-01-01T02:01:05+02:00", 65_999),
+        ("latest", u64::MAX),
+    ] {
+        assert_eq!(point_in_time(text), Ok(time_ms), "{text}");
+    }
+    assert!(point_in_time("yesterday").is_err());
+    assert!(point_in_time("1969-12-31T00:00:00.5").is_err());
+}

@@ -280,6 +280,30 @@ const COMMENTS: &[(&str, &str)] = &[
         "Total size of all write buffers, in bytes. 0 means 1/256 of the memory, from 96 MiB to 1 GiB.",
     ),
     (
+        "[balancer]",
+        "When partitions are split and merged, while `holdfast partition auto` is on.",
+    ),
+    (
+        "split_bytes",
+        "Size above which a partition is split. Only those below a quarter of it are merged.",
+    ),
+    (
+        "saturated_percent",
+        "Share of the time for which a leader must be busy to count as saturated.",
+    ),
+    (
+        "split_after_ms",
+        "How long the reason for a split must last, in milliseconds.",
+    ),
+    (
+        "merge_after_ms",
+        "How long two partitions must be idle before they are merged, in milliseconds.",
+    ),
+    (
+        "max_moves",
+        "Number of moves in progress at which the balancer starts no other.",
+    ),
+    (
         "[auth]",
         "Access control. The optional key `keyring` names the file of keys that encrypt secrets and snapshots.",
     ),
@@ -333,6 +357,18 @@ const COMMENTS: &[(&str, &str)] = &[
         "retry_budget_ms",
         "Time for which a repository request is retried before the partition's snapshot restarts, in\n\
      milliseconds.",
+    ),
+    (
+        "archive",
+        "Whether the Raft logs are archived, so that any time can be restored. Set it on all nodes.",
+    ),
+    (
+        "archive_interval_ms",
+        "Interval between uploads of each partition's log, in milliseconds.",
+    ),
+    (
+        "archive_backlog_bytes",
+        "Size up to which a replica keeps a log that cannot be archived. Beyond it, there is a gap.",
     ),
     (
         "encrypt",

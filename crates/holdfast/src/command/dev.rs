@@ -38,7 +38,7 @@ pub struct Args {
     /// Number of controllers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     pub nodes: u16,
-    /// Number of data partitions [default: one per controller, or as in the directory's first run]
+    /// Initial number of data partitions, which turns automatic splits and merges off [default: one per controller]
     #[arg(long, value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     pub partitions: Option<u32>,
@@ -188,7 +188,8 @@ fn prepare(args: &Args) -> Result<(Plan, bool)> {
     secure::prepare(&plan, is_new)?;
     plan.write_configs(&args.settings)?;
     if is_new {
-        let identity = init::create(&first.data(), plan.partitions)?;
+        let partitioning = node::identity::Partitioning::named_or(args.partitions, plan.partitions);
+        let identity = init::create(&first.data(), partitioning)?;
         eprintln!("new cluster {} in {shown}", identity.cluster);
     }
     Ok((plan, is_new))

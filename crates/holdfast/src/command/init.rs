@@ -3,7 +3,7 @@
 use crate::failure::{Failure, Result};
 use crate::output::Output;
 use env::Env;
-use node::identity::Identity;
+use node::identity::{Identity, Partitioning};
 use serde::Serialize;
 use server::Config;
 use std::path::{Path, PathBuf};
@@ -25,11 +25,10 @@ pub struct Args {
         default_value = "holdfast-data"
     )]
     pub data_dir: PathBuf,
-    /// Number of data partitions, at best one per controller; `partition split` and `merge` change it
-    #[arg(long, env = "HOLDFAST_PARTITIONS", default_value_t = types::limits::DEFAULT_PARTITIONS,
-        value_parser = clap::value_parser!(u32)
+    /// Number of data partitions, which turns automatic splits and merges off [default: 3 at first, then automatic]
+    #[arg(long, env = "HOLDFAST_PARTITIONS", value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
-    pub partitions: u32,
+    pub partitions: Option<u32>,
 }
 
 #[derive(Serialize)]
@@ -42,27 +41,28 @@ struct Done {
 
 /// Runs the command.
 pub fn run(args: &Args, output: &Output) -> Result {
-    let identity = create(&args.data_dir, args.partitions)?;
+    let partitioning = Partitioning::named_or(args.partitions, types::limits::DEFAULT_PARTITIONS);
+    let identity = create(&args.data_dir, partitioning)?;
     let done = Done {
         cluster_id: identity.cluster.0,
         node_id: identity.node.0,
-        partitions: args.partitions,
+        partitions: partitioning.partitions,
         data_dir: args.data_dir.display().to_string(),
     };
     output.done(
         &done,
         format!(
             "cluster {} initialized in {} with {} partitions; start it with: holdfast serve --data-dir {}",
-            identity.cluster, done.data_dir, args.partitions, done.data_dir
+            identity.cluster, done.data_dir, done.partitions, done.data_dir
         ),
     )
 }
 
 /// Writes the identity of node 1 of a new cluster. Fails if the directory already has an identity.
-pub fn create(data_dir: &Path, partitions: u32) -> Result<Identity> {
+pub fn create(data_dir: &Path, partitioning: Partitioning) -> Result<Identity> {
     let mut config = Config::default();
     config.node.data_dir = data_dir.to_owned();
-    server::init(&config, partitions, &Env::production()).map_err(|error| {
+    server::init(&config, partitioning, &Env::production()).map_err(|error| {
         Failure::failed(holdfast_client::chain(&error))
             .with_hint("only the first controller needs init; others use: holdfast serve --join HOST:PORT")
     })
@@ -78,16 +78,18 @@ mod tests {
     fn directory_can_be_initialized_only_once() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("data");
-        let identity = create(&path, 4).expect("created");
+        let identity = create(&path, Partitioning::fixed(4)).expect("created");
         assert_eq!(identity.node, NodeId(1));
-        let error = create(&path, 4).expect_err("refused").to_string();
+        let error = create(&path, Partitioning::fixed(4))
+            .expect_err("refused")
+            .to_string();
         assert!(error.contains(&path.display().to_string()), "{error}");
         assert!(error.contains(&identity.cluster.to_string()), "{error}");
         let found = DataDir::lock(&path).expect("locked");
         assert_eq!(found.identity().expect("read"), Some(identity));
         assert_eq!(
             found.first_start().expect("read"),
-            Some(FirstStart::Bootstrap { partitions: 4 })
+            Some(FirstStart::Bootstrap(Partitioning::fixed(4)))
         );
     }
 }

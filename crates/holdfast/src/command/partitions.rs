@@ -1,5 +1,6 @@
-//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, split, merge, check.
+//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, split, merge, auto, check.
 
+mod auto;
 pub mod slots;
 mod table;
 
@@ -157,6 +158,16 @@ Examples:
         #[command(flatten)]
         options: slots::MoveOptions,
     },
+    /// Explain what the balancer would split or merge, or turn automatic splits and merges on or off
+    #[command(after_help = "\
+Examples:
+  holdfast partition auto              show each partition's size, load and verdict
+  holdfast partition auto on
+  holdfast partition auto off          moves in progress continue")]
+    Auto {
+        /// The new setting [default: change nothing]
+        setting: Option<auto::Setting>,
+    },
     /// List the running and the latest splits, merges and moves of namespaces
     #[command(after_help = "\
 Examples:
@@ -236,6 +247,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             transfer(&session, partition, find(&session, &to).await?).await
         }
         Partitions::Balance { dry_run } => balance(&session, dry_run).await,
+        Partitions::Auto { setting } => auto::run(&session, setting).await,
         Partitions::Freeze => freeze(&session, true).await,
         Partitions::Thaw => freeze(&session, false).await,
         Partitions::AddReplica {

@@ -5,7 +5,7 @@ pub mod import;
 pub mod namespace;
 
 use super::snapshot::Set;
-use crate::args::timestamp;
+use crate::args::{point_in_time, timestamp};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, date, size, time};
 use crate::progress;
@@ -27,9 +27,12 @@ Examples:
   holdfast restore --from file:///backup/holdfast --dry-run            show what would be restored
   holdfast restore --from file:///backup/holdfast --data-dir /var/lib/holdfast
   holdfast restore --from s3://bucket/prefix --at 2026-03-01T12:30 --data-dir /var/lib/holdfast
+  holdfast restore --from s3://bucket/prefix --to latest --data-dir /var/lib/holdfast
   holdfast restore --from holdfast-dev/snapshots --data-dir again/node-1/data
   holdfast dev --nodes 3 --data-dir again                              start a local cluster from that directory
   holdfast restore --namespace team-a --as team-a-before               restore a namespace into the running cluster
+  holdfast restore --namespace team-a --as team-a-before --to 2026-03-01T12:30:14
+  holdfast restore --namespace team-a --as team-a-before --to-revision 5120
   holdfast restore --namespace team-a/web --as team-a/web-before       restore a service (always NAMESPACE/NAME)
   holdfast restore --from etcd.db --data-dir /var/lib/holdfast         import an etcd snapshot as a new cluster
   holdfast restore --from etcd.db --as team-a                          import it into the running cluster
@@ -37,6 +40,9 @@ Examples:
 A restored cluster starts with one controller that holds all data. Other controllers join it with empty data
 directories and receive replicas. It has a new cluster ID, so the old cluster may keep running. Keys and leases are
 preserved, revisions jump forward, resumed watches fail as compacted, and writes from old sessions are rejected.
+
+--to and --to-revision replay the log that the cluster has archived with `snapshots.archive`. `holdfast snapshot list`
+shows the times that can be restored. A time without a fraction includes its whole second.
 
 With --namespace, a controller in --endpoints restores one namespace under an unused name: its keys, its leases
 with their remaining TTL, and its etcd users and secrets, but not its sessions. Requests to it are rejected until the
@@ -62,6 +68,18 @@ pub struct Args {
     /// Use the latest set that existed at this UTC time, such as 2026-03-01T12:30
     #[arg(long, value_name = "TIME", value_parser = timestamp)]
     at: Option<u64>,
+    /// Replay the archived log through this UTC time, such as 2026-03-01T12:30:14, or `latest`
+    #[arg(long, value_name = "TIME", value_parser = point_in_time, conflicts_with = "at")]
+    to: Option<u64>,
+    /// Replay the archived log up to this revision of the namespace
+    #[arg(
+        long,
+        value_name = "REVISION",
+        value_parser = clap::value_parser!(i64).range(1..),
+        requires = "namespace",
+        conflicts_with_all = ["at", "to", "set", "dry_run"]
+    )]
+    to_revision: Option<i64>,
     /// Data directory of the first controller; must be empty or not exist
     #[arg(
         long,
@@ -99,6 +117,23 @@ impl Args {
         match &self.from {
             Some(Source::EtcdSnapshot(path)) => Some(path),
             Some(Source::Repository(_)) | None => None,
+        }
+    }
+
+    /// The set that `--set` names, unless that is the latest.
+    fn set_id(&self) -> Option<types::SnapshotSetId> {
+        match self.set {
+            Set::Latest => None,
+            Set::Number(set) => Some(types::SnapshotSetId(set.0)),
+        }
+    }
+
+    fn selector(&self) -> SetSelector {
+        let set = self.set_id();
+        match (self.to, self.at) {
+            (Some(time_ms), _) => SetSelector::PointInTime { time_ms, set },
+            (None, Some(wall_ms)) => SetSelector::Until(wall_ms),
+            (None, None) => set.map_or(SetSelector::Latest, SetSelector::Number),
         }
     }
 
@@ -212,14 +247,15 @@ pub async fn run(args: &Args, output: &Output) -> Result {
     let env = Env::production();
     let from = args.repository()?;
     let target = Target::new(args.data_dir.as_deref(), args.dry_run)?;
-    let selector = match (args.at, args.set) {
-        (Some(wall_ms), _) => SetSelector::Until(wall_ms),
-        (None, Set::Latest) => SetSelector::Latest,
-        (None, Set::Number(set)) => SetSelector::Number(types::SnapshotSetId(set.0)),
-    };
-    let source = RestoreSource::find(from, keys(args.keyring.as_deref())?, args.cluster, selector, &env)
-        .await
-        .map_err(failure)?;
+    let source = RestoreSource::find(
+        from,
+        keys(args.keyring.as_deref())?,
+        args.cluster,
+        args.selector(),
+        &env,
+    )
+    .await
+    .map_err(failure)?;
     let from = source.contents();
     for reason in &from.passed_over {
         eprintln!("skipped: {reason}");
@@ -228,6 +264,14 @@ pub async fn run(args: &Args, output: &Output) -> Result {
         eprintln!(
             "warning: set {} is not encrypted, so the keyring does not authenticate it",
             from.set
+        );
+    }
+    if args.selector() == SetSelector::Latest
+        && let Ok(Some(until_ms)) = source.archived_until_ms().await
+    {
+        eprintln!(
+            "note: the log archive has the writes until {} UTC; --to latest restores them too",
+            date(until_ms)
         );
     }
     let mut done = Done {
@@ -240,7 +284,7 @@ pub async fn run(args: &Args, output: &Output) -> Result {
     output.table_only(|output| table(output, &done.from, env.clock.wall_ms()))?;
     let fetched = Arc::default();
     let work = restore(&source, &target.host, &fetched);
-    let restored = progress::bytes("restoring", &fetched, done.from.bytes, work).await;
+    let restored = progress::bytes("restoring", &fetched, done.from.bytes + done.from.log_bytes, work).await;
     let identity = restored.map_err(|error| target.abandon(failure(error)))?;
     let next = next(identity.cluster, target.path(), done.from.partitions);
     done.created = target.created(&identity);
@@ -258,6 +302,10 @@ fn table(output: &Output, from: &SetContents, now_ms: u64) -> String {
         vec![cell("partitions"), cell(from.partitions)],
         vec![cell("size"), cell(size(from.bytes))],
     ];
+    if let Some(time_ms) = from.restored_to_ms {
+        rows.push(vec![cell("replayed through"), cell(replayed(time_ms))]);
+        rows.push(vec![cell("archived log"), cell(size(from.log_bytes))]);
+    }
     for id in &from.key_ids {
         rows.push(vec![cell("encrypted with key"), cell(id)]);
     }
@@ -266,9 +314,19 @@ fn table(output: &Output, from: &SetContents, now_ms: u64) -> String {
     }
     for keys in &from.namespaces {
         let text = format!("{} at revision {}", keys.namespace, keys.revision);
-        rows.push(vec![cell("namespace"), cell(text)]);
+        let suffix = if from.restored_to_ms.is_some() {
+            " in the set"
+        } else {
+            ""
+        };
+        rows.push(vec![cell("namespace"), cell(text + suffix)]);
     }
     output.table(&[&format!("SET {}", from.set), ""], rows)
+}
+
+/// The time through which the log is replayed, to the millisecond.
+fn replayed(time_ms: u64) -> String {
+    format!("{}.{:03} UTC", date(time_ms), time_ms % 1000)
 }
 
 /// Describes how to start the restored cluster. `partitions` includes the meta partition.
@@ -319,6 +377,10 @@ pub(super) fn failure(error: RestoreError) -> Failure {
         RestoreError::UnusableSet { before: None, .. } => {
             Failure::failed(text).with_hint("there is no earlier set")
         }
+        RestoreError::NotCovered { .. } => Failure::failed(text)
+            .with_hint("--at TIME restores the latest set before a time, without the log"),
+        RestoreError::Archive(_) => Failure::failed(text)
+            .with_hint("nothing was restored; choose an earlier time, or restore a set without --to"),
         RestoreError::InsufficientSpace { .. } => {
             Failure::failed(text).with_hint("choose a --data-dir on a larger disk")
         }
@@ -361,6 +423,8 @@ mod tests {
             }],
             passed_over: Vec::new(),
             key_ids: Vec::new(),
+            restored_to_ms: Some(951_782_430_250),
+            log_bytes: 0,
         };
         let text = table(&Output::new(Format::Table), &from, 951_782_460_000);
         for part in [
@@ -369,6 +433,7 @@ mod tests {
             "2000-02-29 00:00:00 UTC, 60.0 s ago",
             "1.5 KiB",
             "why=upgrade",
+            "2000-02-29 00:00:30.250 UTC",
             "default at revision 40",
         ] {
             assert!(text.contains(part), "{part}: {text}");

@@ -72,7 +72,7 @@ Examples:
         /// Job ID
         job: SnapshotJobId,
     },
-    /// List the snapshot sets in the repository
+    /// List the snapshot sets in the repository, and the times that can be restored
     #[command(after_help = "\
 Examples:
   holdfast snapshot list

@@ -82,6 +82,14 @@ fn table(output: &Output, status: &v1::StatusResponse) -> String {
             cell("balancer"),
             cell(if status.frozen { "frozen" } else { "on" }),
         ],
+        vec![
+            cell("splits and merges"),
+            cell(if status.auto_partitioning {
+                "automatic"
+            } else {
+                "manual"
+            }),
+        ],
         vec![cell("map revision"), cell(status.map_revision)],
     ];
     if status.certificate_expires_wall_ms != 0 {
@@ -110,6 +118,9 @@ fn table(output: &Output, status: &v1::StatusResponse) -> String {
     }
     for problem in &status.problems {
         rows.push(vec![Text::styled("problem", Severity::Bad), cell(problem)]);
+    }
+    for notice in &status.notices {
+        rows.push(vec![Text::styled("notice", Severity::Warn), cell(notice)]);
     }
     let verdict = if healthy(status) {
         Text::styled("healthy", Severity::Good)

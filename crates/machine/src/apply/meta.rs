@@ -128,6 +128,7 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         leader_pins: Vec::new(),
         ancestors: Vec::new(),
         moves: None,
+        auto_partitioning: false,
     })
 }
 

@@ -204,6 +204,9 @@ pub struct Cluster {
     /// `None` until slots are first moved.
     #[prost(message, optional, tag = "14")]
     pub moves: Option<Moves>,
+    /// Whether the balancer splits and merges partitions.
+    #[prost(bool, tag = "15")]
+    pub auto_partitioning: bool,
 }
 
 /// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.

@@ -233,7 +233,7 @@ pub fn clock_ms(view: &dyn View, slot: Slot, partition_ms: u64) -> Result<u64, V
 /// Returns the key spaces that the partition serves, each with its clock at `partition_ms`.
 pub fn served_spaces(view: &dyn View, partition_ms: u64) -> Result<Vec<(Space, u64)>, ViewError> {
     let ownership = read(view)?;
-    let spaces = state::stored_spaces(view)?.into_iter();
+    let spaces = state::held_spaces(view, &ownership)?.into_iter();
     Ok(spaces
         .filter_map(|space| Some((space, ownership.serving(space.slot)?.clock_ms(partition_ms))))
         .collect())

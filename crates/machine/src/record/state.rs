@@ -10,11 +10,13 @@
 //! (checked by `invariant::check`). [`State::digest`] covers this record as well. Every stored byte counts,
 //! so all builds that can share a cluster must produce identical records.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::key::{self, Kind};
+use super::ownership::Ownership;
+use super::slot_set::{SlotSet, all_slots};
 use super::{Space, decode, encode};
 use crate::view::{View, ViewError};
 
@@ -151,17 +153,33 @@ pub fn recompute_slot(view: &dyn View, slot: types::Slot) -> Result<(u128, u64),
 
 /// Returns the key spaces that have records, in key order, except those of which a move has left only a part.
 pub fn namespaces_in(view: &dyn View) -> Result<Vec<Space>, ViewError> {
-    let ownership = super::ownership::read(view)?;
-    let mut spaces = stored_spaces(view)?;
-    spaces.retain(|space| ownership.holding(space.slot).is_some());
-    Ok(spaces)
+    held_spaces(view, &super::ownership::read(view)?)
+}
+
+/// Reads only the slots that are held. Those that have moved away can be full of deleted records, which are slow to skip.
+pub(super) fn held_spaces(view: &dyn View, ownership: &Ownership) -> Result<Vec<Space>, ViewError> {
+    if !ownership.is_recorded {
+        return stored_spaces(view);
+    }
+    let held: SlotSet = all_slots()
+        .filter(|slot| ownership.holding(*slot).is_some())
+        .collect();
+    let mut found = Vec::new();
+    for span in &held.spans {
+        found.extend(spaces_in_slots(view, span.first as u16..span.end as u16)?);
+    }
+    Ok(found)
 }
 
 /// Returns every space that has records, in key order, except the partition's own.
 pub(crate) fn stored_spaces(view: &dyn View) -> Result<Vec<Space>, ViewError> {
+    spaces_in_slots(view, 0..types::Slot::PARTITION.0)
+}
+
+fn spaces_in_slots(view: &dyn View, slots: Range<u16>) -> Result<Vec<Space>, ViewError> {
     let mut found = Vec::new();
-    let mut from = bytes::Bytes::new();
-    let end = types::Slot::PARTITION.0.to_be_bytes();
+    let mut from = bytes::Bytes::copy_from_slice(&slots.start.to_be_bytes());
+    let end = slots.end.to_be_bytes();
     loop {
         let mut first = None;
         view.scan(&from, &end, false, &mut |key, _| {

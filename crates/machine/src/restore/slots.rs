@@ -23,7 +23,11 @@ pub(super) fn adopt(
     lost: &SlotSet,
 ) -> Result<(), ViewError> {
     let old = context.ownership.clone();
-    if !old.is_recorded && !map.slots.has_moved() {
+    let has_moves = map
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.moves.is_some());
+    if !old.is_recorded && !has_moves && !map.slots.has_moved() {
         return Ok(());
     }
     let is_missing = |slot: &Slot| {

@@ -152,6 +152,7 @@ impl Core {
         } else {
             Priority::Normal
         };
+        self.metrics.count_write(command.slot);
         let started = Instant::now();
         let done = replica
             .propose_with_priority(command, priority, remaining)

@@ -177,8 +177,20 @@ fn a_pinned_leader_stays_while_its_node_is_eligible() {
             .collect::<Vec<_>>()
     };
     assert_eq!(moves(&observed, false), [(1, 3), (2, 2)]);
-    assert_eq!(moves(&observed, true), [(0, 2), (1, 3)]);
+    assert_eq!(moves(&observed, true), [(1, 2), (0, 3)]);
     observed.avoid_leaders.insert(NodeId(1));
     observed.alive.remove(&NodeId(3));
     assert_eq!(moves(&observed, false), [(0, 2), (1, 2), (2, 2)]);
+}
+
+#[test]
+fn every_node_leads_a_data_partition_and_busy_ones_are_spread_first() {
+    let (map, observed) = cluster(3, &[1, 2, 2, 3]);
+    assert_eq!(first(&map, &observed), Some((1, 2, 1)));
+    let (map, mut observed) = cluster(2, &[1, 1, 1, 2, 2]);
+    assert_eq!(first(&map, &observed), None);
+    observed.busy = [1, 2].map(PartitionId).into();
+    let plan = plan_leaders(&map, &observed, &PlacementPolicy::default());
+    let moves: Vec<_> = plan.iter().map(|step| (step.partition.0, step.to.0)).collect();
+    assert_eq!(moves, [(1, 2), (3, 1)]);
 }

@@ -80,7 +80,6 @@ fn new_leader_carries_over_time_since_last_apply() {
     replica.apply(100);
     replica.apply(650);
     assert_eq!(replica.at(5_700).clock.now_ms(Some(2)), 800);
-    assert_eq!(replica.clock.wall_ms(), 1_005_700, "wall clock");
 }
 
 #[test]

@@ -40,7 +40,9 @@ pub enum OpenError {
 /// Opens `lane` to `peer`.
 pub async fn open(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Established, OpenError> {
     let outbox = Arc::new(Outbox::default());
-    let outbound = Outgoing::new(shared.identity.hello(lane, peer.node), outbox.clone()).boxed();
+    let outbound = Outgoing::new(shared.identity.hello(lane, peer.node), outbox.clone());
+    let clock = shared.clock.clone();
+    let outbound = outbound.map(move |message| clock.stamp(message)).boxed();
     let opened = shared.transport.open(&peer.address(), outbound).await;
     let mut inbound = opened.map_err(|error| match error {
         TransportError::Connect(error) => OpenError::Connect(error),

@@ -234,13 +234,16 @@ impl Stream for Outgoing {
         if let Some(hello) = self.hello.take() {
             return Poll::Ready(Some(Frames {
                 hello: Some(hello),
-                frames: Vec::new(),
+                ..Frames::default()
             }));
         }
         let mut frames = Vec::new();
-        self.outbox
-            .poll_drain(&mut frames, cx)
-            .map(|open| open.map(|()| Frames { hello: None, frames }))
+        self.outbox.poll_drain(&mut frames, cx).map(|open| {
+            open.map(|()| Frames {
+                frames,
+                ..Frames::default()
+            })
+        })
     }
 }
 

@@ -185,6 +185,7 @@ async fn use_connection(
             message = established.inbound.next() => match message {
                 Some(Ok(message)) => {
                     peer.detector.record_contact();
+                    shared.clock.observe(peer.node, &message);
                     shared.counters.count_in(message.frames.len());
                     handle_frames(peer, &link, lane, message.frames);
                 }
@@ -224,6 +225,7 @@ async fn drain(shared: &Shared, peer: &Peer, lane: LaneKind, established: &mut E
             match tokio::time::timeout(DRAIN_POLL_INTERVAL, established.inbound.next()).await {
                 Ok(Some(Ok(message))) => {
                     peer.detector.record_contact();
+                    shared.clock.observe(peer.node, &message);
                     shared.counters.count_in(message.frames.len());
                     established.link.deliver(message.frames);
                 }

@@ -13,6 +13,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use types::{NodeId, PartitionId, ReplicaId};
 
+use super::cluster_clock::ClusterClock;
 use super::counters::{Counters, PeersStats};
 use super::detector::{ConnectionState, DeadEvidence, FailureDetector, PeerStatus};
 use super::frames::frame;
@@ -41,6 +42,7 @@ const EVENT_CAPACITY: usize = 64;
 pub(super) struct Shared {
     pub(super) identity: LocalIdentity,
     pub(super) env: Env,
+    pub(super) clock: Arc<ClusterClock>,
     pub(super) transport: Arc<dyn LaneTransport>,
     pub(super) handler: Arc<dyn FrameHandler>,
     /// Cancelled when shutdown begins: new lanes are rejected and open ones are sent a goodbye.
@@ -157,6 +159,11 @@ impl Drop for Peers {
 }
 
 impl Peers {
+    /// The cluster's time, which the messages carry.
+    pub fn clock(&self) -> &Arc<ClusterClock> {
+        &self.shared.clock
+    }
+
     /// Starts the transport with no peers. See [`Peers::set_peers`].
     pub fn start(
         config: PeersConfig,
@@ -166,6 +173,7 @@ impl Peers {
     ) -> Arc<Peers> {
         let shared = Arc::new(Shared {
             identity: config,
+            clock: Arc::new(ClusterClock::new(env.clock.clone())),
             env,
             transport,
             handler,

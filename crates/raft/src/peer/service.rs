@@ -216,6 +216,7 @@ impl LaneServer {
                 Poll::Ready(Some(Ok(message))) => {
                     self.lane.peer.detector.record_contact();
                     self.lane.peer.incoming_silence.reset();
+                    self.shared.clock.observe(self.lane.node(), &message);
                     self.shared.counters.count_in(message.frames.len());
                     for frame in message.frames {
                         self.begin(frame, cx);
@@ -240,10 +241,10 @@ impl LaneServer {
 
     fn take_replies(&mut self) -> Frames {
         self.reply_bytes = 0;
-        Frames {
-            hello: None,
+        self.shared.clock.stamp(Frames {
             frames: std::mem::take(&mut self.replies),
-        }
+            ..Frames::default()
+        })
     }
 }
 
@@ -255,7 +256,7 @@ impl Stream for LaneServer {
         if let Some(hello) = this.hello.take() {
             return Poll::Ready(Some(Ok(Frames {
                 hello: Some(hello),
-                frames: Vec::new(),
+                ..Frames::default()
             })));
         }
         if this.ended || this.replaced.as_mut().poll(cx).is_ready() {
@@ -268,8 +269,8 @@ impl Stream for LaneServer {
                 ..Frame::default()
             };
             return Poll::Ready(Some(Ok(Frames {
-                hello: None,
                 frames: vec![goodbye],
+                ..Frames::default()
             })));
         }
         this.poll_inbound(cx);

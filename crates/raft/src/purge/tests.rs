@@ -164,3 +164,19 @@ fn checks_are_frequent_only_while_the_logs_grow_fast() {
     let idle = [0; 4].into_iter().fold(BUSY_CHECK_INTERVAL, next_interval);
     assert_eq!(idle, CHECK_INTERVAL);
 }
+
+#[test]
+fn unarchived_entries_are_kept_within_both_bounds() {
+    let held = |max_bytes, max_retained_bytes| LogUsage {
+        applied: 60_000,
+        flushed: 60_000,
+        last: 60_000,
+        bytes: 6_000_000,
+        hold: Some(LogHold { after: 7, max_bytes }),
+        max_retained_bytes,
+        ..LogUsage::default()
+    };
+    check(held(6_000_000, 6_000_000), Some(7), false);
+    check(held(5_999_999, 6_000_000), Some(50_000), false);
+    check(held(6_000_000, 5_999_999), Some(50_000), false);
+}

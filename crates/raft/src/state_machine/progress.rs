@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -32,6 +33,7 @@ pub struct ApplyProgress {
     /// When the entry that is being applied off the runtime was started, on the monotonic clock.
     slow_apply_since_ms: Mutex<Option<u64>>,
     serving: AtomicBool,
+    apply_ns: AtomicU64,
     /// Space accounting for [`crate::reclaim`]. `None` means that it must be read from the store.
     pub(crate) space_usage: Mutex<Option<SpaceUsage>>,
 }
@@ -55,6 +57,7 @@ impl ApplyProgress {
             clock: Mutex::default(),
             slow_apply_since_ms: Mutex::default(),
             serving: AtomicBool::new(false),
+            apply_ns: AtomicU64::new(0),
             space_usage: Mutex::default(),
         })
     }
@@ -136,6 +139,20 @@ impl ApplyProgress {
     /// The time on this process's monotonic clock.
     pub(super) fn now_ms(&self) -> u64 {
         self.monotonic.now_ms()
+    }
+
+    /// Awaits the application of an entry, and adds its duration to [`ApplyProgress::apply_time`].
+    pub(super) async fn timed<T>(&self, apply: impl Future<Output = T>) -> T {
+        let started = self.monotonic.now();
+        let result = apply.await;
+        let elapsed = self.monotonic.now().saturating_sub(started);
+        self.apply_ns
+            .fetch_add(elapsed.as_nanos() as u64, Ordering::Relaxed);
+        result
+    }
+
+    pub(crate) fn apply_time(&self) -> Duration {
+        Duration::from_nanos(self.apply_ns.load(Ordering::Relaxed))
     }
 
     /// Records that an expensive entry is being applied, or is done.

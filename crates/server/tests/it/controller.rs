@@ -100,7 +100,12 @@ async fn etcd(node: &Controller) -> etcd_client::Client {
 async fn one_node_serves_and_keeps_its_state() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let config = config(dir.path(), 1);
-    init(&config, 4, &Env::production()).expect("initialised");
+    init(
+        &config,
+        node::identity::Partitioning::fixed(4),
+        &Env::production(),
+    )
+    .expect("initialised");
     let node = Controller::start(config.clone(), Env::production())
         .await
         .expect("started");
@@ -133,7 +138,7 @@ async fn one_node_serves_and_keeps_its_state() {
 async fn three_nodes_form_a_cluster_balance_leaders_and_forward() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let first = config(dir.path(), 1);
-    init(&first, 8, &Env::production()).expect("initialised");
+    init(&first, node::identity::Partitioning::fixed(8), &Env::production()).expect("initialised");
     let first = Controller::start(first, Env::production())
         .await
         .expect("started");
@@ -219,7 +224,12 @@ fn replica_dirs(config: &Config, partition: u32) -> Vec<String> {
 async fn startup_deletes_leftovers_of_a_removed_replica() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let config = config(dir.path(), 1);
-    init(&config, 2, &Env::production()).expect("initialised");
+    init(
+        &config,
+        node::identity::Partitioning::fixed(2),
+        &Env::production(),
+    )
+    .expect("initialised");
     let node = Controller::start(config.clone(), Env::production())
         .await
         .expect("started");
@@ -250,7 +260,12 @@ async fn startup_deletes_leftovers_of_a_removed_replica() {
 async fn opening_the_meta_replica_is_retried() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let config = config(dir.path(), 1);
-    init(&config, 2, &Env::production()).expect("initialised");
+    init(
+        &config,
+        node::identity::Partitioning::fixed(2),
+        &Env::production(),
+    )
+    .expect("initialised");
     let node = Controller::start(config.clone(), Env::production())
         .await
         .expect("started");

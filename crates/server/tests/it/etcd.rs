@@ -35,7 +35,7 @@ async fn start() -> Running {
     config.listen.peer = "127.0.0.1:0".into();
     config.listen.http = "127.0.0.1:0".into();
     let env = Env::production();
-    init(&config, 2, &env).expect("init");
+    init(&config, node::identity::Partitioning::fixed(2), &env).expect("init");
     let node = Controller::start(config, env).await.expect("starts");
     let address = node.client_address().to_owned();
     let mut client = Client::connect([address], None).await.expect("connects");

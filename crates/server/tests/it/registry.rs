@@ -27,7 +27,12 @@ async fn health_code(address: &str, service: &str) -> Code {
 async fn the_health_service_knows_every_registered_service() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path(), 1);
-    server::init(&config, 1, &Env::production()).expect("initialises");
+    server::init(
+        &config,
+        node::identity::Partitioning::fixed(1),
+        &Env::production(),
+    )
+    .expect("initialises");
     let controller = Controller::start(config, Env::production())
         .await
         .expect("starts");
@@ -66,7 +71,7 @@ async fn the_kernel_runs_with_only_the_features_that_it_is_given() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path(), 1).kernel();
     let host = Host::production(&config, Env::production());
-    node::lifecycle::init(&config, 1, &host).expect("initialises");
+    node::lifecycle::init(&config, node::identity::Partitioning::fixed(1), &host).expect("initialises");
     let (started, task_started) = tokio::sync::oneshot::channel();
     let feature = |registry: &mut Registry<'_>| {
         registry.http(axum::Router::new().route("/greeting", axum::routing::get(|| async { "hello" })));

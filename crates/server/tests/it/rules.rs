@@ -71,7 +71,12 @@ async fn served_methods(address: &str) -> BTreeMap<String, bool> {
 async fn every_method_has_a_rule_and_every_stream_ends_with_its_permissions() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path(), 1);
-    server::init(&config, 1, &Env::production()).expect("initialises");
+    server::init(
+        &config,
+        node::identity::Partitioning::fixed(1),
+        &Env::production(),
+    )
+    .expect("initialises");
     let controller = Controller::start(config, Env::production())
         .await
         .expect("starts");

@@ -246,6 +246,7 @@ pub(crate) async fn condemn(repository: &Repository, owner: MarkerOwner, name: P
         reserved: &BTreeSet::new(),
         retired: &BTreeSet::new(),
         sets: BTreeMap::new(),
+        only_pinned: BTreeSet::new(),
         report: SweepReport::default(),
     };
     sweep.condemn(owner, vec![name]).await.expect("condemned");

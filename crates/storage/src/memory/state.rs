@@ -16,8 +16,8 @@ use types::{PartitionId, ReplicaId};
 use super::disk::{Chooser, MemoryDisk};
 use crate::image::{FILE, Image};
 use crate::{
-    AppliedPosition, Checkpoint, IncomingCheckpoint, PartitionStore, PartitionStores, PointView, corrupt,
-    invalid_input, view_error,
+    AppliedPosition, Checkpoint, IncomingCheckpoint, PartitionStore, PartitionStores, PointView,
+    ScratchState, corrupt, invalid_input, view_error,
 };
 
 /// Above this many unflushed commits, the oldest become durable, as in a background flush.
@@ -266,6 +266,13 @@ impl PartitionStore for MemoryStore {
     }
 }
 
+impl ScratchState for Image {
+    fn commit(&mut self, changes: &[Change]) -> io::Result<()> {
+        Image::commit(self, changes, &AppliedPosition::default());
+        Ok(())
+    }
+}
+
 struct MemoryIncoming {
     disk: Arc<MemoryDisk>,
     id: (PartitionId, ReplicaId),
@@ -310,6 +317,13 @@ impl IncomingCheckpoint for MemoryIncoming {
         let unfinished = || invalid_input("cannot read an unfinished checkpoint");
         let image = self.image.clone().ok_or_else(unfinished)?;
         Ok(Box::new(PointInTimeView(Ok(Arc::new(image)))))
+    }
+
+    fn into_scratch(self: Box<Self>) -> io::Result<Box<dyn ScratchState>> {
+        if self.image.is_none() && !self.file.is_empty() {
+            return Err(invalid_input("cannot change an unfinished checkpoint"));
+        }
+        Ok(Box::new(self.image.unwrap_or_default()))
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {

@@ -41,8 +41,8 @@ use super::reader::Reader;
 use super::throttle::Throttle;
 use crate::image::{self, Image};
 use crate::{
-    AppliedPosition, Checkpoint, CheckpointFile, IncomingCheckpoint, corrupt, invalid_input, seal,
-    unsupported_format,
+    AppliedPosition, Checkpoint, CheckpointFile, IncomingCheckpoint, ScratchState, corrupt, invalid_input,
+    seal, unsupported_format,
 };
 
 const CONTENTS: &str = "CONTENTS";
@@ -407,6 +407,17 @@ impl IncomingCheckpoint for RocksIncoming {
         let unfinished = || invalid_input("cannot read an unfinished checkpoint");
         let db = self.db.as_ref().ok_or_else(unfinished)?;
         Ok(Box::new(Reader::read_only(db)))
+    }
+
+    fn into_scratch(mut self: Box<Self>) -> io::Result<Box<dyn ScratchState>> {
+        let is_empty = self.files.is_empty();
+        if self.db.take().is_none() && !is_empty {
+            return Err(invalid_input("cannot change an unfinished checkpoint"));
+        }
+        let generation = Generation::open(&self.shared, self.scratch.dir.clone(), 0, is_empty)?;
+        generation.retire();
+        self.scratch.keep = true;
+        Ok(Box::new(generation))
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {

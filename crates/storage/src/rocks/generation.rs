@@ -36,7 +36,7 @@ use super::record_cache::RecordCache;
 use super::value_cache::{Owner, Source};
 use super::{files, reclaim};
 use crate::image::{self, Image};
-use crate::{AppliedPosition, invalid_input, seal};
+use crate::{AppliedPosition, ScratchState, invalid_input, seal};
 
 /// Dropping a generation closes its database and, if it was retired, deletes its directory.
 pub(super) struct Generation {
@@ -255,6 +255,12 @@ impl View for Generation {
 
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: Visit<'_>) -> Result<(), ViewError> {
         self.reader().scan(from, to, reverse, visit)
+    }
+}
+
+impl ScratchState for Generation {
+    fn commit(&mut self, changes: &[Change]) -> io::Result<()> {
+        Generation::commit(self, changes, &AppliedPosition::default())
     }
 }
 

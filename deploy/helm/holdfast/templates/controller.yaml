@@ -43,7 +43,7 @@ spec:
                 status=0
                 holdfast status --timeout 5s --endpoints {{ include "holdfast.controllers" (list . 2379) }} \
                   --cacert "$HOLDFAST_TLS_CA" --cert "$HOLDFAST_TLS_CERT" --key "$HOLDFAST_TLS_KEY" || status=$?
-                [ $status != 3 ] || holdfast init --partitions {{ int $values.partitions | default (int $values.replicas) }}
+                [ $status != 3 ] || holdfast init{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
               fi
               {{- end }}
               exec holdfast serve

@@ -1,8 +1,10 @@
 //! Shared helpers of the snapshot benchmarks, which measure speed, size and impact on clients. A job's time
 //! runs from the request until everything is published.
 
+pub mod archive;
 mod copy;
 mod memory;
+pub mod moves;
 pub mod permits;
 pub mod replica;
 pub mod typical;

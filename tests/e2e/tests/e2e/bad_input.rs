@@ -299,6 +299,8 @@ impl SnapshotFuzzer {
             namespace: self.text(),
             new_name: self.text(),
             dry_run: self.number() == 1,
+            to_ms: self.number(),
+            to_revision: self.number() as i64,
         }
     }
 

@@ -2,6 +2,7 @@
 //! needs a real browser is tested with Chromium.
 
 mod browser;
+mod moves;
 
 use std::time::Duration;
 
@@ -489,9 +490,8 @@ async fn a_snapshot_leads_to_its_timeline_and_its_set_can_be_verified() -> Resul
             .check(404, &["Not found"])?;
     }
 
-    browser
-        .submit("/console/cluster/nodes/3/drain", "")?
-        .check(303, &[])?;
+    let drain = "/console/cluster/nodes/3/drain";
+    browser.submit(drain, "")?.check(303, &[])?;
     assert_eq!(
         cluster.json(0, &["nodes", "list"])?["nodes"][2]["state"],
         "draining"

@@ -1,5 +1,6 @@
 //! Black-box tests of the `holdfast` binary. They are one test binary, so that the harness is linked once.
 
+mod auto_partitioning;
 mod bad_input;
 mod canary;
 mod capacity;
@@ -43,6 +44,7 @@ mod ops;
 mod outage;
 mod overload;
 mod permissions;
+mod point_in_time;
 mod program;
 mod recover;
 mod replicas;

@@ -208,3 +208,41 @@ async fn partition_without_a_survivor_comes_from_a_set_or_is_accepted_as_lost() 
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn namespace_that_has_moved_to_a_lost_partition_comes_from_the_set() -> Result<()> {
+    let mut old = Cluster::start(3, 2).await?;
+    let cli = Cli::new(&old.nodes[0].client)?;
+    cli.check("partitions freeze", 0, &[])?;
+    let survivor = old.add_node()?;
+    old.wait_admitted(4).await?;
+    cli.check("partitions move 1 --from 3 --to 4", 0, &[])?;
+    for namespace in &NAMESPACES[1..] {
+        cli.check(&format!("namespaces create {namespace}"), 0, &[])?;
+    }
+    put_all(&old.nodes[survivor].client, "old").await?;
+    cli.check("snapshot create --wait", 0, &[])?;
+    let listed = cli.json("partition list 1")?;
+    let moved = listed["partitions"][0]["namespaces"][0]
+        .as_str()
+        .context("no namespace")?;
+    cli.json(&format!("namespace move {moved} --to 2"))?;
+    put_all(&old.nodes[survivor].client, "new").await?;
+    old.assert_replicas_equal().await?;
+    (0..4).try_for_each(|position| old.kill(position))?;
+
+    let mut new = Cluster::empty(None)?;
+    let first = new.allocate_node();
+    let report = cli.json(&format!(
+        "recover --from {} --repository {} --data-dir {}",
+        old.nodes[survivor].data.display(),
+        old.repository(),
+        new.nodes[first].data.display()
+    ))?;
+    let has_moved = |partition: &&Value| partition["namespaces"].to_string().contains(moved);
+    let holder = partitions(&report)
+        .find(has_moved)
+        .context("the namespace is missing")?;
+    assert_eq!(holder["source"], "snapshot", "{report}");
+    check_values(new, &report).await
+}

@@ -120,7 +120,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     remote.boot = BootId(22);
     let hello = Frames {
         hello: Some(remote.hello(Lane::Log, NodeId(1))),
-        frames: Vec::new(),
+        ..Frames::default()
     };
     let begin = peer::CheckpointBegin {
         vote: vote(),
@@ -161,8 +161,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![hello.encode_to_vec()];
     seeds.extend(frames.map(|frame| {
         let frames = Frames {
-            hello: None,
             frames: vec![frame],
+            ..Frames::default()
         };
         frames.encode_to_vec()
     }));

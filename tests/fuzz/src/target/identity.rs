@@ -49,7 +49,10 @@ pub fn run(bytes: &[u8]) {
         node: NodeId(2),
         incarnation: Incarnation(3),
     };
-    let created = dir.create(&identity, &FirstStart::Bootstrap { partitions: 4 });
+    let created = dir.create(
+        &identity,
+        &FirstStart::Bootstrap(node::identity::Partitioning::fixed(4)),
+    );
     if before.is_some() {
         assert!(created.is_err(), "an identity was changed");
         assert_eq!(disk.read("identity").expect("in-memory disk"), before);
@@ -108,7 +111,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         peers: vec![(NodeId(1), "a:2380".into())],
     };
     vec![
-        files(build_disk(&FirstStart::Bootstrap { partitions: 16 }), 1),
+        files(
+            build_disk(&FirstStart::Bootstrap(node::identity::Partitioning::fixed(16))),
+            1,
+        ),
         files(build_disk(&joins), 1),
         files(build_disk(&joins), 0),
         files(MemoryDisk::new(), 1),

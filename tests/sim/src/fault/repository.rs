@@ -15,7 +15,7 @@ impl Fault<World> for Repository {
     }
 
     fn required_workloads(&self) -> &'static [&'static str] {
-        &["snapshots"]
+        &["snapshots", workload::archive::NAME]
     }
 
     fn inject(&self, world: &mut World, rng: &mut RandomStream) -> Option<ActiveFault<World>> {

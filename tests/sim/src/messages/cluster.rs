@@ -252,6 +252,7 @@ impl Cluster {
         };
         let context = ClientContext {
             clock_lead_ms: Arc::default(),
+            clocks_may_jump: false,
             identity: None,
             snapshots: None,
             env,

@@ -24,9 +24,9 @@ pub(super) async fn restore_and_read(
 ) -> Result<(), String> {
     let restoring = async {
         // An earlier attempt may have left a copy behind.
-        remove(client).await?;
+        remove_namespace(client, COPY).await?;
         found(copy(client, job, space).await?);
-        remove(client).await
+        remove_namespace(client, COPY).await
     };
     let result = tokio::time::timeout(JOB_TIMEOUT, restoring).await;
     result.map_err(|_| "timed out restoring the namespace")?
@@ -58,23 +58,35 @@ async fn restore(client: &Client, set: u64) -> Result<i64, String> {
         new_name: COPY.to_owned(),
         ..v1::RestoreNamespaceRequest::default()
     };
+    let restored = run_restore(client, request).await;
+    Ok(restored.map_err(status_text)?.revision)
+}
+
+/// Restores a namespace through any controller, and returns the last status.
+pub(crate) async fn run_restore(
+    client: &Client,
+    request: v1::RestoreNamespaceRequest,
+) -> Result<v1::NamespaceRestore, Status> {
     let mut snapshots = requests::client_at(client, client.any_node());
-    let steps = snapshots.restore_namespace(request).await;
-    let mut steps = steps.map_err(status_text)?.into_inner();
+    let mut steps = snapshots.restore_namespace(request).await?.into_inner();
     let mut last = v1::NamespaceRestore::default();
-    while let Some(progress) = steps.message().await.map_err(status_text)? {
+    while let Some(progress) = steps.message().await? {
         last = progress;
     }
     match last.state() {
-        v1::RestoreState::Done => Ok(last.revision),
-        _ => Err(format!("the restore stream ended in state {}", last.state)),
+        v1::RestoreState::Done => Ok(last),
+        _ => Err(Status::unknown(format!(
+            "the restore stream ended in state {}",
+            last.state
+        ))),
     }
 }
 
-async fn remove(client: &Client) -> Result<(), String> {
+/// Deletes a namespace, if it exists.
+pub(crate) async fn remove_namespace(client: &Client, name: &str) -> Result<(), String> {
     let mut cluster = ClusterClient::new(client.channel(client.any_node()));
     let request = v1::DeleteNamespaceRequest {
-        name: COPY.to_owned(),
+        name: name.to_owned(),
         session: None,
     };
     match cluster.delete_namespace(request).await {

@@ -29,12 +29,21 @@ pub struct RepositoryAccess {
     pub restorer: Arc<dyn ClusterRestorer>,
 }
 
-/// Restores a cluster from a snapshot set, as an operator would.
+/// The state to which a cluster is restored.
+#[derive(Debug, Clone, Copy)]
+pub enum RestorePoint {
+    /// That of a snapshot set.
+    Set(u64),
+    /// That at a time, in Unix milliseconds.
+    Time(u64),
+}
+
+/// Restores a cluster from the repository, as an operator would.
 #[async_trait]
 pub trait ClusterRestorer: Send + Sync {
     /// Restores a cluster, replacing the previous one, and returns its client endpoint as `host:port`. The
     /// cluster may not be serving yet.
-    async fn restore_cluster(&self, set: u64) -> Result<String, String>;
+    async fn restore_cluster(&self, point: RestorePoint) -> Result<String, String>;
     /// Stops the restored cluster.
     async fn stop_cluster(&self);
 }

@@ -20,7 +20,11 @@ pub(super) async fn restore_and_read(
     let published = client.context.snapshots.as_ref();
     let restorer = &published.ok_or("no snapshot repository is configured")?.restorer;
     let mut restored_client = client.clone();
-    restored_client.context.endpoints = vec![restorer.restore_cluster(job.set).await?];
+    restored_client.context.endpoints = vec![
+        restorer
+            .restore_cluster(super::RestorePoint::Set(job.set))
+            .await?,
+    ];
     let found = read_all(&restored_client, super::NAME).await;
     restorer.stop_cluster().await;
     let (revision, pairs) = found?;
@@ -40,7 +44,7 @@ pub(super) fn index(job: &Job, space: &v1::Namespace) -> Result<u64, String> {
 }
 
 /// Returns the revision and all key-values of a freshly restored key space.
-pub(super) async fn read_all(client: &Client, name: &'static str) -> Result<(i64, Vec<KvPair>), String> {
+pub(crate) async fn read_all(client: &Client, name: &'static str) -> Result<(i64, Vec<KvPair>), String> {
     let everything = Request::Range {
         key: "\0".into(),
         end: Some("\0".into()),

@@ -75,7 +75,10 @@ fn survivor(root: &Path, node: u64, entries: Vec<(u64, Payload)>) -> PathBuf {
     };
     DataDir::lock(&path)
         .unwrap()
-        .create(&identity, &FirstStart::Bootstrap { partitions: 1 })
+        .create(
+            &identity,
+            &FirstStart::Bootstrap(node::identity::Partitioning::fixed(1)),
+        )
         .unwrap();
     let version = CLUSTER_VERSION.0;
     let first = Some(Node {

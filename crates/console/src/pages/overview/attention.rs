@@ -23,11 +23,12 @@ const JOB_ALLOWANCE_MS: u64 = 15 * 60_000;
 /// For each of the cluster's problems: a phrase that identifies it, its tone, its section, the next step, and the
 /// arguments of a command that helps. The first match applies.
 #[rustfmt::skip]
-const CLUSTER_RULES: [(&str, Tone, &str, &str, &str); 16] = [
+const CLUSTER_RULES: [(&str, Tone, &str, &str, &str); 17] = [
     ("keyring", Tone::Bad, "cluster", "Give every controller the same keyring, with all keys that are in use.", "secret list"),
     ("has not assigned", Tone::Warn, "hosts", "Stop them, or attach the hosts to their own cluster.", "host orphans"),
     ("snapshot repository", Tone::Warn, "snapshots", "Repair the repository or its credentials, and then take a snapshot.", "snapshot create --wait"),
     ("snapshot job", Tone::Warn, "snapshots", "Fix the cause, and take a snapshot again.", "snapshot create --wait"),
+    ("the log archive", Tone::Warn, "snapshots", "The latest writes cannot be restored. If this lasts, check the repository and the snapshot jobs.", "snapshot list"),
     ("failing repeatedly", Tone::Warn, "snapshots", "Fix the cause. The job retries by itself.", "snapshot jobs"),
     ("is unreachable", Tone::Bad, "cluster", "Start the controller again. If its data is lost, join a new controller, and then drain and remove this one.", "node list"),
     ("have no leader", Tone::Bad, "cluster", "Their requests fail. Restart the failed controllers or repair the network, so that each partition has a majority.", "partition list"),

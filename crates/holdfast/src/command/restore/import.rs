@@ -12,11 +12,13 @@ use backup::restore::import::{Snapshot, SnapshotError, import, step_bytes};
 use backup::service::import::to_api;
 use env::Env;
 use holdfast_client::v1::{self, import_namespace_request::Step};
+use node::identity::Partitioning;
 use serde::Serialize;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use types::limits::DEFAULT_PARTITIONS;
 
 /// The namespace that the snapshot becomes in a new cluster.
 const DEFAULT_NAMESPACE: &str = "default";
@@ -25,7 +27,7 @@ const DEFAULT_NAMESPACE: &str = "default";
 #[derive(clap::Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Options for an etcd snapshot")]
 pub struct Options {
-    /// Number of data partitions of the new cluster; cannot be changed later [default: 3]
+    /// Number of data partitions, which turns automatic splits and merges off [default: 3 at first, then automatic]
     #[arg(long, conflicts_with_all = ["namespace", "new_name"], value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     partitions: Option<u32>,
@@ -112,15 +114,16 @@ pub async fn run(session: Session, args: Args) -> Result {
     let mut next = String::new();
     let imported = match target {
         Some(target) => {
-            let partitions = args
-                .import
-                .partitions
-                .unwrap_or(types::limits::DEFAULT_PARTITIONS);
-            let work = import(snapshot, partitions, bump, &target.host, &sent);
+            let partitioning = Partitioning::named_or(args.import.partitions, DEFAULT_PARTITIONS);
+            let work = import(snapshot, partitioning, bump, &target.host, &sent);
             let created = progress::bytes("importing", &sent, bytes, work).await;
             let (identity, imported) = created.map_err(|error| target.abandon(super::failure(error)))?;
             done.created = target.created(&identity);
-            next = super::next(identity.cluster, target.path(), partitions as usize + 1);
+            next = super::next(
+                identity.cluster,
+                target.path(),
+                partitioning.partitions as usize + 1,
+            );
             imported
         }
         None => {
@@ -147,11 +150,13 @@ pub async fn run(session: Session, args: Args) -> Result {
 fn target_namespace(args: &Args) -> Result<Option<&str>> {
     if args.cluster.is_some()
         || args.at.is_some()
+        || args.to.is_some()
+        || args.to_revision.is_some()
         || args.keyring.is_some()
         || !matches!(args.set, Set::Latest)
     {
         return Err(Failure::usage(
-            "--keyring, --cluster, --set and --at need a repository, but --from is a file",
+            "--keyring, --cluster, --set, --at, --to and --to-revision need a repository, but --from is a file",
         ));
     }
     let namespace = args.new_name.as_deref().or(args.namespace.as_deref());

@@ -2,8 +2,7 @@
 //! does the work, and aborts it if this command disconnects.
 
 use super::super::Session;
-use super::super::snapshot::Set;
-use super::Args;
+use super::{Args, replayed};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, date, size, time};
 use crate::progress::View;
@@ -51,10 +50,9 @@ fn request(args: Args) -> Result<v1::RestoreNamespaceRequest> {
     Ok(v1::RestoreNamespaceRequest {
         from: args.repository()?.to_owned(),
         cluster_id: args.cluster.unwrap_or_default().0,
-        set: match args.set {
-            Set::Latest => 0,
-            Set::Number(set) => set.0,
-        },
+        set: args.set_id().map_or(0, |set| set.0),
+        to_ms: args.to.unwrap_or(0),
+        to_revision: args.to_revision.unwrap_or(0),
         until_ms: args.at.unwrap_or(0),
         namespace: args.namespace.unwrap_or_default(),
         new_name: args.new_name.unwrap_or_default(),
@@ -68,10 +66,18 @@ async fn follow(
     request: v1::RestoreNamespaceRequest,
     view: &View,
 ) -> Result<v1::NamespaceRestore> {
+    let needs_log = request.to_ms != 0 || request.to_revision != 0;
     let started = session.call(session.cluster.restore_namespace(request)).await;
     let mut stream = started?;
     let mut last = v1::NamespaceRestore::default();
     while let Some(status) = stream.next().await.map_err(stream_failure)? {
+        // An older controller ignores the fields. Dropping the stream aborts its restore.
+        if needs_log && status.restored_to_ms == 0 {
+            return Err(
+                Failure::failed("the controller does not support --to and --to-revision")
+                    .with_hint("upgrade the controllers"),
+            );
+        }
         // Without a terminal, print only state changes: there can be thousands of steps.
         if matches!(view, View::Bar(_)) || status.state != last.state {
             view.step(&progress(&status));
@@ -127,6 +133,12 @@ fn table(output: &Output, done: &Done) -> String {
             cell(format!("{} at revision {}", done.namespace, status.revision)),
         ],
     ];
+    if status.restored_to_ms != 0 {
+        rows.insert(
+            2,
+            vec![cell("replayed through"), cell(replayed(status.restored_to_ms))],
+        );
+    }
     let with = if is_service && status.keys_restored > 0 {
         format!(", with new instances and {} entities", status.keys_restored)
     } else if is_service {

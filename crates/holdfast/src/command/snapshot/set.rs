@@ -20,12 +20,33 @@ struct Removed {
     left: Vec<String>,
 }
 
+/// The JSON output of a listing.
+#[derive(Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    all: v1::ListSnapshotSetsResponse,
+    /// `None` if they are unknown.
+    restorable: Option<v1::RestorableTimes>,
+}
+
 /// `holdfast snapshot list`.
 pub async fn list(session: &Session) -> Result {
     let all = session.call(session.cluster.snapshot_sets()).await?;
-    session
-        .output
-        .show(&all, |output| table::sets(output, &all, now_ms()))
+    let restorable = session.call(session.cluster.restorable_times()).await;
+    let restorable =
+        restorable.inspect_err(|error| eprintln!("warning: cannot list the restorable times: {error}"));
+    let listed = Listed {
+        all,
+        restorable: restorable.ok(),
+    };
+    session.output.show(&listed, |output| {
+        let sets = table::sets(output, &listed.all, now_ms());
+        let times = listed
+            .restorable
+            .as_ref()
+            .map(|times| table::restorable(output, times));
+        sets + &times.unwrap_or_default()
+    })
 }
 
 /// `holdfast snapshot show`.

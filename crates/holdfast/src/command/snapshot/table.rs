@@ -2,6 +2,7 @@
 
 use super::values::{self, Window};
 use crate::output::{Output, Severity, Text, cell, date, size, time};
+use backup::restore::{first_second_ms, last_second_ms};
 use holdfast_client::v1;
 use std::collections::BTreeMap;
 
@@ -175,6 +176,25 @@ pub fn sets(output: &Output, all: &v1::ListSnapshotSetsResponse, now_ms: u64) ->
     format!("{}\n\n{location}", output.table(&SET, rows))
 }
 
+/// Renders the times that `restore --to` accepts, as a paragraph that follows the sets. Empty without an archive.
+pub fn restorable(output: &Output, times: &v1::RestorableTimes) -> String {
+    let rows = times.intervals.iter().filter_map(|interval| {
+        let first_ms = first_second_ms(interval.from_ms);
+        let last_ms = last_second_ms(interval.until_ms);
+        let duration = time(last_ms.checked_sub(first_ms)?);
+        Some(vec![cell(date(first_ms)), cell(date(last_ms)), cell(duration)])
+    });
+    let rows: Vec<_> = rows.collect();
+    if !rows.is_empty() {
+        let table = output.table(&["RESTORABLE FROM (UTC)", "UNTIL (UTC)", "LENGTH"], rows);
+        format!("\n\n{table}\n\nLog archive: {}", size(times.archive_bytes))
+    } else if times.archiving {
+        "\n\nNo time can be restored yet: the log archive continues no set.".to_owned()
+    } else {
+        String::new()
+    }
+}
+
 /// Renders a set, one row per partition.
 pub fn set(output: &Output, set: &v1::SnapshotSet, now_ms: u64) -> String {
     let head = output.table(&SET, vec![set_row(set, now_ms)]);
@@ -237,8 +257,12 @@ pub fn checked(output: &Output, set: u64, all: &[v1::VerifiedSnapshot]) -> Strin
     });
     let header = ["PARTITION", "FILES", "READ", "STATE HASH", "RESULT", "NOTE"];
     let table = output.table(&header, rows.collect());
+    let archive = match all.iter().map(|checked| checked.segments).sum::<u32>() {
+        0 => String::new(),
+        segments => format!(" Segments of the log archive checked: {segments}."),
+    };
     format!(
-        "{table}\n\nSet {set}: {} read, {} of {} partitions opened and compared.",
+        "{table}\n\nSet {set}: {} read, {} of {} partitions opened and compared.{archive}",
         size(all.iter().map(|checked| checked.bytes).sum()),
         all.iter().filter(|checked| checked.opened).count(),
         all.len(),

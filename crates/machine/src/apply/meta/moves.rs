@@ -35,6 +35,11 @@ impl Edit<'_, '_> {
             MoveChange::Abort(request) => self.abort_attempt(&mut moves, request).map(|()| None)?,
             MoveChange::Cancel(id) => self.cancel_move(&mut moves, *id).map(|()| None)?,
             MoveChange::Retire(id) => self.retire(&mut moves, *id).map(|()| None)?,
+            MoveChange::SetAutomatic(is_on) => {
+                self.cluster.auto_partitioning = *is_on;
+                self.changed();
+                None
+            }
         };
         if moves != before {
             self.cluster.moves = Some(moves);

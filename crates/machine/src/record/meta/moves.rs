@@ -96,7 +96,7 @@ impl SlotMove {
 /// A change to the moves. Requires cluster version 14.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MoveCommand {
-    #[prost(oneof = "MoveChange", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "MoveChange", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub change: Option<MoveChange>,
 }
 
@@ -122,6 +122,9 @@ pub enum MoveChange {
     /// Removes a data partition that has no slots. Its id is never reused.
     #[prost(uint32, tag = "6")]
     Retire(u32),
+    /// Turns the balancer's splits and merges on or off.
+    #[prost(bool, tag = "7")]
+    SetAutomatic(bool),
 }
 
 /// See [`MoveChange::Start`].
@@ -180,6 +183,12 @@ impl ClusterMap {
         } else {
             moved_in >= epoch
         })
+    }
+
+    /// Whether the balancer may split and merge partitions now.
+    pub fn is_auto_partitioning(&self) -> bool {
+        let cluster = self.cluster.as_ref();
+        cluster.is_some_and(|cluster| cluster.auto_partitioning && !cluster.frozen)
     }
 
     /// Whether a data partition has any slot.

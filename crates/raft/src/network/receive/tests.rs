@@ -144,6 +144,10 @@ impl IncomingCheckpoint for GatedIncoming {
         self.incoming.view()
     }
 
+    fn into_scratch(self: Box<Self>) -> io::Result<Box<dyn storage::ScratchState>> {
+        self.incoming.into_scratch()
+    }
+
     fn into_any(self: Box<Self>) -> Box<dyn Any + Send> {
         self.incoming.into_any()
     }

@@ -299,7 +299,7 @@ async fn producer_stops_when_consumer_disconnects() {
 async fn serve_messages(service: &PeerService, messages: Vec<Frames>) -> Vec<Frames> {
     let hello = Frames {
         hello: Some(local_identity(1, 1).hello(Lane::Log, NodeId(2))),
-        frames: Vec::new(),
+        ..Frames::default()
     };
     let inbound = futures::stream::iter([hello].into_iter().chain(messages).map(Ok));
     let lane = service.serve("hall", inbound.boxed()).await.expect("admitted");
@@ -312,11 +312,11 @@ async fn response_messages_are_bounded() {
     let two = transport.start_node(2, &[1]);
     let body = Bytes::from(vec![7; BULK_CHUNK_BYTES]);
     let message = |id: u64| Frames {
-        hello: None,
         frames: vec![Frame {
             id,
             ..frame(Kind::Query, P, ReplicaId(0), ReplicaId(0), body.clone())
         }],
+        ..Frames::default()
     };
     let responses = serve_messages(&two.peers.service(), (1..=20).map(message).collect()).await;
     let sizes: Vec<usize> = responses.iter().map(|response| response.frames.len()).collect();

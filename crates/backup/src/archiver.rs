@@ -1,0 +1,325 @@
+//! Archives the committed Raft logs to the repository. See `docs/design/log-archive.md`.
+//!
+//! Every node polls the others for how far each log is archived, and keeps its own replicas' entries from there on. A
+//! partition's leader uploads at each interval (`upload`). A follower steps in if no upload has succeeded for several,
+//! since the leader may lack the entries or the repository. The meta leader sees to it that there is a set which the
+//! archive continues (`base`).
+//!
+//! Invariants:
+//!
+//! - No write waits for the archive. A backlog that exceeds its bound is purged, which leaves a gap.
+//! - Only committed entries are uploaded, so segments may overlap, and no node needs to exclude another.
+
+mod base;
+mod upload;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use node::{Core, Hooks, Registry};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use proto::peer::{ArchivedLog, NodeReport, StatusAsk};
+use raft::LogHold;
+use snapshot::Permits;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use types::epoch::LOG_ARCHIVE_SINCE;
+use types::{NodeId, PartitionId};
+
+use self::upload::Uploader;
+use crate::config::SnapshotsConfig;
+use crate::snapshotter::Snapshotter;
+
+/// Number of intervals without an upload after which a follower uploads.
+const FOLLOWER_DELAY: u32 = 3;
+/// Number of intervals for which a partition without slots is kept while the end of its log is not archived.
+const RETIREMENT_DELAY: u32 = 60;
+/// Number of intervals of lag from which `holdfast status` reports it, and the least such lag.
+const REPORTED_LAG: u32 = 6;
+const MIN_REPORTED_LAG: Duration = Duration::from_secs(10);
+
+/// One node's share of the archive.
+struct Archiver {
+    core: Weak<Core>,
+    snapshotter: Arc<Snapshotter>,
+    interval: Duration,
+    backlog_bytes: u64,
+    /// Keeps the archive, which is first in the queue, to half of the upload permits.
+    share: Permits,
+    /// Has every partition of the map, whether this node has a replica of it or not.
+    progress: Mutex<BTreeMap<PartitionId, Progress>>,
+    /// Number of gaps and steps back in time that this node has archived.
+    breaks: AtomicU64,
+    /// The same for all nodes, at the last poll.
+    cluster_breaks: AtomicU64,
+    /// Set by `base` while the archive continues no set until now.
+    lacks_set: AtomicBool,
+    metrics: Metrics,
+}
+
+/// How far one log is archived, as far as this node knows.
+#[derive(Clone, Copy)]
+struct Progress {
+    index: Option<u64>,
+    /// When a segment was last uploaded.
+    advanced_at: Option<Instant>,
+    /// When the archive last had every committed entry.
+    complete_at: Option<Instant>,
+    /// When this node began to track the log.
+    tracked_at: Instant,
+}
+
+#[derive(Default)]
+struct Metrics {
+    lag_seconds: Gauge<f64, AtomicU64>,
+    gaps: Counter,
+    sent_bytes: Counter,
+}
+
+impl Default for Progress {
+    fn default() -> Progress {
+        Progress {
+            index: None,
+            advanced_at: None,
+            complete_at: None,
+            tracked_at: Instant::now(),
+        }
+    }
+}
+
+impl Progress {
+    fn stalled(&self) -> Duration {
+        self.advanced_at.unwrap_or(self.tracked_at).elapsed()
+    }
+
+    fn lag(&self) -> Duration {
+        self.complete_at.unwrap_or(self.tracked_at).elapsed()
+    }
+
+    fn merge(&mut self, report: &ArchivedLog) {
+        let instant = |age_ms: Option<u64>| Instant::now().checked_sub(Duration::from_millis(age_ms?));
+        self.index = self.index.max(Some(report.index));
+        self.advanced_at = self.advanced_at.max(instant(report.advanced_age_ms));
+        self.complete_at = self.complete_at.max(instant(report.complete_age_ms));
+    }
+
+    fn report(&self, partition: PartitionId) -> Option<ArchivedLog> {
+        // Rounding up keeps an age from shrinking each time that it is relayed.
+        let age_ms = |at: Instant| at.elapsed().as_millis() as u64 + 1;
+        Some(ArchivedLog {
+            partition: partition.0,
+            index: self.index?,
+            advanced_age_ms: self.advanced_at.map(age_ms),
+            complete_age_ms: self.complete_at.map(age_ms),
+        })
+    }
+}
+
+/// Registers the metrics and, if the archive is on, its tasks.
+pub(crate) fn register(
+    registry: &mut Registry<'_>,
+    settings: &SnapshotsConfig,
+    snapshotter: Option<&Arc<Snapshotter>>,
+) {
+    let metrics = Metrics::default();
+    registry.metrics().register(
+        "log_archive_lag_seconds",
+        "Seconds since the log archive last had every committed entry of every partition; 0 if the archive is off",
+        metrics.lag_seconds.clone(),
+    );
+    registry.metrics().register(
+        "log_archive_gaps",
+        "Number of gaps that this node has recorded, because entries were purged before they could be archived",
+        metrics.gaps.clone(),
+    );
+    registry.metrics().register(
+        "log_archive_sent_bytes",
+        "Bytes of the Raft logs that this node uploaded to the repository",
+        metrics.sent_bytes.clone(),
+    );
+    let Some(snapshotter) = snapshotter.filter(|_| settings.archive) else {
+        return;
+    };
+    let archiver = Arc::new(Archiver {
+        core: Arc::downgrade(registry.core),
+        snapshotter: snapshotter.clone(),
+        interval: Duration::from_millis(settings.archive_interval_ms),
+        backlog_bytes: settings.archive_backlog_bytes,
+        share: Permits::new(1),
+        progress: Mutex::default(),
+        breaks: AtomicU64::default(),
+        cluster_breaks: AtomicU64::default(),
+        lacks_set: AtomicBool::default(),
+        metrics,
+    });
+    registry.hooks(archiver.clone());
+    registry.task(poll(registry.core.clone(), archiver.clone()));
+    registry.task(upload_logs(registry.core.clone(), archiver.clone()));
+    registry.task(base::run(registry.core.clone(), archiver));
+}
+
+fn is_supported(core: &Core) -> bool {
+    core.map().version() >= LOG_ARCHIVE_SINCE
+}
+
+/// Learns how far the other nodes have archived each log. Never returns.
+async fn poll(core: Arc<Core>, archiver: Arc<Archiver>) {
+    let request = StatusAsk {
+        partitions: vec![PartitionId::META.0],
+        archived: true,
+        ..StatusAsk::default()
+    };
+    loop {
+        let reports = core.collect_detailed_reports(&request).await;
+        archiver.merge(&core, &reports);
+        sleep(archiver.interval).await;
+    }
+}
+
+/// Starts the uploads that are due, at most one per partition. Never returns.
+async fn upload_logs(core: Arc<Core>, archiver: Arc<Archiver>) {
+    let mut running: BTreeMap<PartitionId, AbortOnDropHandle<Uploader>> = BTreeMap::new();
+    let mut idle: BTreeMap<PartitionId, Uploader> = BTreeMap::new();
+    loop {
+        sleep((archiver.interval / 5).min(Duration::from_secs(1))).await;
+        let permits = archiver.snapshotter.scheduler().upload.stats().limit;
+        archiver.share.resize((permits / 2).max(1));
+        let finished: Vec<_> = running.extract_if(.., |_, task| task.is_finished()).collect();
+        for (partition, task) in finished {
+            idle.extend(task.await.ok().map(|uploader| (partition, uploader)));
+        }
+        idle.retain(|partition, _| core.replica(*partition).is_some());
+        for replica in core.raft().replicas() {
+            let partition = replica.partition();
+            if running.contains_key(&partition) || !archiver.is_due(&core, &replica) {
+                continue;
+            }
+            let uploader = idle.remove(&partition).unwrap_or_default();
+            let upload = uploader.run(core.clone(), archiver.clone(), replica);
+            running.insert(partition, AbortOnDropHandle::new(tokio::spawn(upload)));
+        }
+    }
+}
+
+impl Archiver {
+    fn progress_of(&self, partition: PartitionId) -> Progress {
+        *self.progress.lock().entry(partition).or_default()
+    }
+
+    fn update(&self, partition: PartitionId, update: impl FnOnce(&mut Progress)) {
+        update(self.progress.lock().entry(partition).or_default());
+    }
+
+    fn merge(&self, core: &Core, reports: &BTreeMap<NodeId, NodeReport>) {
+        for log in reports.values().flat_map(|report| &report.archived) {
+            self.update(PartitionId(log.partition), |progress| progress.merge(log));
+        }
+        let breaks = reports.values().map(|report| report.archive_breaks).sum();
+        self.cluster_breaks.store(breaks, Ordering::Relaxed);
+        let map = core.map();
+        self.progress
+            .lock()
+            .retain(|partition, _| !map.is_retired(*partition));
+    }
+
+    fn is_due(&self, core: &Core, replica: &raft::Replica) -> bool {
+        if !is_supported(core) || replica.is_quarantined() {
+            return false;
+        }
+        let partition = replica.partition();
+        let progress = self.progress_of(partition);
+        if !replica.is_leader() {
+            return progress.stalled() >= FOLLOWER_DELAY * self.interval;
+        }
+        // A partition without slots is retired within seconds.
+        let is_leaving = partition != PartitionId::META && !core.map().has_slots(partition.0);
+        // The loop may come to this partition up to a fifth of the interval later.
+        is_leaving || progress.complete_at.is_none() || progress.lag() >= self.interval * 4 / 5
+    }
+
+    /// The partitions whose logs a restore to the present would need, each with the lag of its archive.
+    fn lags(&self, core: &Core) -> Vec<(PartitionId, Duration)> {
+        let needed: BTreeSet<PartitionId> = crate::restore::owners(&core.map());
+        needed
+            .into_iter()
+            .map(|id| (id, self.progress_of(id).lag()))
+            .collect()
+    }
+
+    fn lag(&self, core: &Core) -> Duration {
+        self.lags(core)
+            .into_iter()
+            .map(|(_, lag)| lag)
+            .max()
+            .unwrap_or_default()
+    }
+}
+
+impl Hooks for Archiver {
+    fn log_hold(&self, partition: PartitionId) -> Option<LogHold> {
+        let core = self.core.upgrade()?;
+        let has_space = core.disk_guard().free_bytes() > self.snapshotter.scheduler().min_free_bytes();
+        (has_space && is_supported(&core)).then(|| LogHold {
+            after: self.progress_of(partition).index.unwrap_or(0),
+            max_bytes: self.backlog_bytes,
+        })
+    }
+
+    fn delays_retirement(&self, partition: PartitionId, empty_for: Duration) -> bool {
+        // The margin covers the delay of the report, which makes the lag look shorter.
+        let complete_at = self.progress_of(partition).complete_at;
+        let is_archived = complete_at.is_some_and(|at| at.elapsed() + Duration::from_secs(1) < empty_for);
+        !is_archived && empty_for < RETIREMENT_DELAY * self.interval
+    }
+
+    fn report(&self, report: &mut NodeReport) {
+        report.archive_breaks = self.breaks.load(Ordering::Relaxed);
+        report.archive_lacks_set = self.lacks_set.load(Ordering::Relaxed);
+    }
+
+    fn report_details(&self, request: &StatusAsk, report: &mut NodeReport) {
+        if let Some(core) = self.core.upgrade().filter(|_| request.archived) {
+            let local = core
+                .raft()
+                .replicas()
+                .into_iter()
+                .map(|replica| replica.partition());
+            report.archived = local.filter_map(|id| self.progress_of(id).report(id)).collect();
+        }
+    }
+
+    fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        let Some(core) = self.core.upgrade() else {
+            return Vec::new();
+        };
+        if !is_supported(&core) {
+            return vec![format!(
+                "the log archive needs cluster version {LOG_ARCHIVE_SINCE}; upgrade all nodes"
+            )];
+        }
+        let mut problems = Vec::new();
+        let mut lags = self.lags(&core);
+        lags.retain(|(_, lag)| *lag >= MIN_REPORTED_LAG.max(REPORTED_LAG * self.interval));
+        if let Some((partition, lag)) = lags.iter().max_by_key(|(_, lag)| *lag) {
+            problems.push(format!(
+                "the log archive is behind in {} partitions, by {} s in partition {partition}",
+                lags.len(),
+                lag.as_secs()
+            ));
+        }
+        if reports.values().any(|report| report.archive_lacks_set) {
+            problems.push("the log archive continues no snapshot set; the present can be restored once a new set is complete".to_owned());
+        }
+        problems
+    }
+
+    fn sample_metrics(&self) {
+        if let Some(core) = self.core.upgrade() {
+            self.metrics.lag_seconds.set(self.lag(&core).as_secs_f64());
+        }
+    }
+}

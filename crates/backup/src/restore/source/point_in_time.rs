@@ -1,0 +1,145 @@
+//! The part of a source that continues its set with the log archive.
+
+use std::sync::Arc;
+
+use snapshot::Repository;
+use snapshot::log_archive::ListedSegment;
+use types::{PartitionId, SnapshotSetId};
+
+use super::{RestoreSource, SetSelector};
+use crate::restore::RestoreError;
+use crate::restore::timeline::{Timeline, Window, covered_until_ms, format_time};
+
+impl RestoreSource {
+    /// See [`SetSelector::PointInTime`].
+    pub(super) async fn from_archive(
+        repository: Repository,
+        url: &str,
+        requested_ms: u64,
+        set: Option<SnapshotSetId>,
+    ) -> Result<RestoreSource, RestoreError> {
+        let set = set.map(|set| set.0);
+        let mut timeline = Timeline::read(&repository, requested_ms).await?;
+        let mut selected = timeline.select(requested_ms, set);
+        if matches!(selected, Err(RestoreError::NotCovered { .. })) {
+            timeline = Timeline::read(&repository, 0).await?;
+            selected = timeline.select(requested_ms, set);
+        }
+        let (set, time_ms) = selected?;
+        let newest = timeline.sets.first().copied();
+        let newer = newest.filter(|(_, taken_ms)| requested_ms == u64::MAX && *taken_ms > time_ms);
+        let warning = |(set, taken_ms)| {
+            let taken = format_time(taken_ms);
+            format!(
+                "set {set} of {taken} is later than the end of the log archive; restore without --to to get it"
+            )
+        };
+        Ok(RestoreSource {
+            newer_set: newer.map(warning),
+            replay: Some((Arc::new(timeline), time_ms)),
+            ..RestoreSource::from_set(repository, url, SetSelector::Number(SnapshotSetId(set))).await?
+        })
+    }
+
+    /// The time through which the archived log is replayed, or `None` if only the set is restored.
+    pub fn time_ms(&self) -> Option<u64> {
+        self.replay.as_ref().map(|(_, time_ms)| *time_ms)
+    }
+
+    /// The latest time to which the archive could continue the set, if any.
+    pub async fn archived_until_ms(&self) -> Result<Option<u64>, RestoreError> {
+        let set = &self.chosen.set;
+        Ok(covered_until_ms(
+            &self.repository.log_archive(Some(set)).await?,
+            set,
+        ))
+    }
+
+    /// The same source, with the windows of all sets.
+    pub(in crate::restore) async fn with_all_windows(&self) -> Result<RestoreSource, RestoreError> {
+        let timeline = Timeline::read(&self.repository.requiring_encryption(false), 0).await?;
+        Ok(RestoreSource {
+            replay: self.time_ms().map(|time_ms| (Arc::new(timeline), time_ms)),
+            ..self.clone()
+        })
+    }
+
+    /// The same source at another time, which its set must cover.
+    pub(in crate::restore) fn at(&self, time_ms: u64) -> RestoreSource {
+        RestoreSource {
+            replay: self.replay.clone().map(|(timeline, _)| (timeline, time_ms)),
+            ..self.clone()
+        }
+    }
+
+    /// Another set of the same archive, at a time that it covers.
+    pub(in crate::restore) async fn with_set(
+        &self,
+        set: u64,
+        time_ms: u64,
+    ) -> Result<RestoreSource, RestoreError> {
+        let selector = SetSelector::Number(SnapshotSetId(set));
+        let repository = self.repository.requiring_encryption(false);
+        Ok(RestoreSource {
+            replay: self.at(time_ms).replay,
+            ..RestoreSource::from_set(repository, &self.url, selector).await?
+        })
+    }
+
+    /// The sets that the archive continues, newest first.
+    pub(in crate::restore) fn windows(&self) -> &[Window] {
+        self.replay
+            .as_ref()
+            .map_or(&[], |(timeline, _)| &timeline.windows)
+    }
+
+    /// The time until which a partition's log is archived.
+    pub(in crate::restore) fn reach_ms(&self, partition: PartitionId) -> u64 {
+        let chain = self
+            .replay
+            .as_ref()
+            .map(|(timeline, _)| timeline.archive.chain(&self.chosen.set, partition));
+        chain.map_or(0, |chain| chain.until_ms())
+    }
+
+    /// The segments to replay for a partition. Fails if they do not reach the source's time.
+    pub(in crate::restore) fn segments(
+        &self,
+        partition: PartitionId,
+    ) -> Result<Vec<ListedSegment>, RestoreError> {
+        let Some((timeline, time_ms)) = &self.replay else {
+            return Ok(Vec::new());
+        };
+        let mut chain = timeline
+            .archive
+            .chain(&self.chosen.set, partition)
+            .through(*time_ms);
+        // The timeline is ignorant of moves that left the cluster map during a long outage of the repository.
+        if chain.until_ms() < *time_ms {
+            return Err(RestoreError::NotCovered {
+                requested: format!("partition {partition} at {}", format_time(*time_ms)),
+                nearest: vec![format_time(chain.until_ms().max(self.chosen.set.created_wall_ms))],
+            });
+        }
+        // One that ends at the snapshot adds nothing, and may be so old that its key is gone.
+        let start = self.chosen.set.index_of(partition).unwrap_or(0);
+        chain
+            .segments
+            .retain(|segment| segment.id.last > start && !segment.id.is_mark());
+        Ok(chain.segments)
+    }
+
+    /// The size of the segments to replay for a partition.
+    pub(crate) fn log_bytes_of(&self, partition: PartitionId) -> u64 {
+        let segments = self.segments(partition).unwrap_or_default();
+        segments.iter().map(|segment| segment.size_bytes).sum()
+    }
+
+    pub(super) fn log_bytes(&self) -> u64 {
+        let partitions = self
+            .replay
+            .iter()
+            .flat_map(|(timeline, _)| timeline.archive.segments.keys());
+        partitions.map(|partition| self.log_bytes_of(*partition)).sum()
+    }
+}

@@ -1,0 +1,150 @@
+"""`make demo-elastic`: a cluster under load grows and splits, and a deleted prefix is restored."""
+
+import base64
+import datetime
+import http.client
+import itertools
+import json
+import os
+import sys
+import threading
+import time
+
+from harness import Sandbox, until
+
+TENANTS = [f"tenant-{number}" for number in range(16)]
+ORDERS = 200
+# The thresholds are lowered, so that a minute of load is enough.
+SETTINGS = [
+    "balancer.split_bytes=4000000",
+    "balancer.split_after_ms=3000",
+    "snapshots.archive=true",
+    "snapshots.archive_interval_ms=1000",
+]
+STARTED = time.monotonic()
+
+
+def say(text):
+    print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
+
+
+def encoded(data):
+    return base64.b64encode(data).decode()
+
+
+class Keys:
+    """A client of etcd's JSON gateway that never retries."""
+
+    def __init__(self, address):
+        self.connection = http.client.HTTPConnection(address, timeout=30)
+
+    def call(self, namespace, method, **request):
+        self.connection.request(
+            "POST", f"/v3/kv/{method}", json.dumps(request), {"holdfast-namespace": namespace}
+        )
+        response = self.connection.getresponse()
+        body = response.read()
+        if response.status != 200:
+            raise OSError(f"{method}: {response.status} {body}")
+        return json.loads(body)
+
+    def on_orders(self, namespace, method):
+        return self.call(namespace, method, key=encoded(b"orders/"), range_end=encoded(b"orders0"))
+
+    def orders(self, namespace):
+        return {pair["key"]: pair["value"] for pair in self.on_orders(namespace, "range").get("kvs", [])}
+
+
+class Load(threading.Thread):
+    """Adds values of 4 KB to every tenant in turn."""
+
+    def __init__(self, address):
+        super().__init__(daemon=True)
+        self.keys, self.stopping = Keys(address), threading.Event()
+        self.written, self.failures = 0, []
+
+    def run(self):
+        for number, tenant in enumerate(itertools.cycle(TENANTS)):
+            if self.stopping.wait(0.003):
+                return
+            try:
+                self.keys.call(
+                    tenant, "put", key=encoded(b"events/%d" % number), value=encoded(os.urandom(4000))
+                )
+                self.written += 1
+            except (OSError, http.client.HTTPException) as error:
+                self.failures.append(repr(error))
+                self.keys.connection.close()
+
+
+def show(sandbox, *command):
+    say("$ holdfast " + " ".join(command))
+    print(sandbox.output(*command), flush=True)
+
+
+def wait_for_splits(sandbox, count):
+    seen = set()
+
+    def split():
+        for move in sandbox.json("partition", "moves")["moves"]:
+            if move["state"] == "done" and move["id"] not in seen:
+                seen.add(move["id"])
+                say(move["reason"])
+        return len(seen) >= count
+
+    until(f"{count} splits are done", split, deadline=600)
+
+
+def delete_and_restore(sandbox, keys):
+    tenant = TENANTS[0]
+    for number in range(ORDERS):
+        keys.call(tenant, "put", key=encoded(b"orders/%d" % number), value=encoded(os.urandom(16)))
+    before = keys.orders(tenant)
+    second = sandbox.json("status")["time_ms"] // 1000
+    time.sleep(1)
+    deleted = keys.on_orders(tenant, "deleterange")["deleted"]
+    say(f"by mistake, {deleted} keys under orders/ of {tenant} are deleted")
+
+    def is_archived():
+        return (
+            sandbox.json("snapshot", "list")["restorable"]["intervals"][-1]["until_ms"] >= (second + 1) * 1000
+        )
+
+    until("the archive has that second", is_archived)
+    show(sandbox, "snapshot", "list")
+    moment = datetime.datetime.fromtimestamp(second, datetime.timezone.utc).strftime("%FT%T")
+    show(sandbox, "restore", "--namespace", tenant, "--as", "before", "--to", moment)
+    for key, value in keys.orders("before").items():
+        keys.call(tenant, "put", key=key, value=value)
+    assert keys.orders(tenant) == before, "the restored orders differ"
+    say(f"all {len(before)} orders are copied back, and the tenant's other writes are untouched")
+
+
+def main():
+    with Sandbox() as sandbox:
+        settings = [
+            f"--set={setting}" for setting in [*SETTINGS, f"snapshots.repository=file://{sandbox.dir}/backup"]
+        ]
+        say("starting one controller with " + ", ".join(SETTINGS))
+        sandbox.output("init", "--data-dir", "node-1")
+        first = sandbox.serve("node-1", *settings)
+        for tenant in TENANTS:
+            sandbox.output("namespace", "create", tenant)
+        show(sandbox, "partition", "list")
+        say(f"writing to {len(TENANTS)} tenants, and adding three controllers")
+        load = Load(first.client)
+        load.start()
+        for number in (2, 3, 4):
+            sandbox.serve(f"node-{number}", *settings)
+        wait_for_splits(sandbox, 3)
+        show(sandbox, "partition", "auto")
+        show(sandbox, "partition", "list")
+        delete_and_restore(sandbox, Keys(first.client))
+        load.stopping.set()
+        load.join()
+        say(f"{load.written} puts succeeded and {len(load.failures)} failed")
+        return "\n".join(load.failures[:5]) or 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
