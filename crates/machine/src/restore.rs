@@ -284,9 +284,9 @@ impl Plan {
     }
 }
 
-/// The revision that [`REVISION_JUMP`] takes to the one of a cluster restore at this time.
+/// The revision that [`REVISION_JUMP`] takes to the one that stands for this time, at the rate of a cluster restore.
 pub fn revision_before_jump(wall_ms: u64) -> i64 {
-    let revision = (wall_ms / 1000).saturating_mul(RestoreJump::FAST);
+    let revision = wall_ms.saturating_mul(RestoreJump::FAST / 1000);
     i64::try_from(revision.saturating_sub(REVISION_JUMP)).unwrap_or(0)
 }
 

@@ -113,6 +113,12 @@ impl Repository {
         self.keys.primary().is_some()
     }
 
+    /// Whether this handle writes with one of these keys, or in plaintext if there is none.
+    pub fn writes_with(&self, key_ids: &[String]) -> bool {
+        let primary = self.keys.primary();
+        primary.map_or(key_ids.is_empty(), |key| key_ids.contains(&key.id().to_string()))
+    }
+
     /// Returns a handle that, if `required`, rejects plaintext manifests, which anyone with write access can forge.
     pub fn requiring_encryption(&self, required: bool) -> Repository {
         let mut repository = self.clone();

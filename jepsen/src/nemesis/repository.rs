@@ -9,8 +9,8 @@ use super::{ActiveFault, Nemesis};
 use crate::cluster::Cluster;
 use workload::random::RandomStream;
 
-/// The message, as a JSON string, that a controller logs when a snapshot fails.
-const SNAPSHOT_FAILED_MESSAGE: &str = "\"no snapshot\"";
+/// The start of the JSON strings that a controller logs when a snapshot fails, or an upload of the log.
+const FAILURE_MESSAGES: [&str; 2] = ["\"no snapshot\"", "\"failed to archive the log"];
 
 /// A full or read-only repository.
 pub struct Repository;
@@ -42,13 +42,13 @@ impl Nemesis for Repository {
             move |cluster| {
                 cluster.repository.heal()?;
                 let failed = failures(cluster, &logs)?;
-                Ok((failed > 0).then(|| format!("{failed} snapshots failed")))
+                Ok((failed > 0).then(|| format!("{failed} uploads failed")))
             },
         ))
     }
 }
 
-/// Counts the snapshot failures that the controllers logged after the given log offsets.
+/// Counts the failures that the controllers logged after the given log offsets.
 fn failures(cluster: &Cluster, logs: &[u64]) -> Result<usize> {
     let mut failed = 0;
     for (controller, from) in cluster.controllers.iter().zip(logs) {
@@ -58,9 +58,11 @@ fn failures(cluster: &Cluster, logs: &[u64]) -> Result<usize> {
         let mut output = Vec::new();
         log.read_to_end(&mut output)
             .context("cannot read the controller log")?;
-        failed += String::from_utf8_lossy(&output)
-            .matches(SNAPSHOT_FAILED_MESSAGE)
-            .count();
+        let output = String::from_utf8_lossy(&output);
+        failed += FAILURE_MESSAGES
+            .iter()
+            .map(|message| output.matches(message).count())
+            .sum::<usize>();
     }
     Ok(failed)
 }

@@ -15,7 +15,7 @@ use proto::v1;
 use proto::v1::cluster_client::ClusterClient;
 use proto::v1::snapshots_client::SnapshotsClient;
 use serde::{Deserialize, Serialize};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::client::Client;
 use crate::record::{DynRecorder, ProcessId, Recorder, classify_error, classify_status, parse_number};
@@ -222,7 +222,8 @@ impl Archive {
             Point::TimeMs(request.to_ms)
         };
         let status = run_restore(client, request).await.map_err(|status| {
-            if status.code() == Code::DataLoss && !status.message().contains("not found") {
+            // Retention may delete a segment during a restore, and a disk fault may corrupt a snapshot's download.
+            if status.message().contains("cannot replay") && !status.message().contains("not found") {
                 let text = format!("the restore to {point:?} failed: {}", status.message());
                 self.record.with_metadata(|metadata| metadata.corrupt.push(text));
             }

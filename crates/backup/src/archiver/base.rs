@@ -1,5 +1,5 @@
-//! Takes a set whenever the log archive continues none until now: at first, after a gap, and after the time has gone back.
-//! Without a schedule it also takes one a day, since the archive is kept and replayed from the sets on.
+//! Takes a set whenever the log archive continues none until now: at first, after a gap, after the time has gone back,
+//! and after the key has changed. Without a schedule it also takes one a day, since the archive is kept and replayed from the sets on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -138,10 +138,10 @@ async fn check(repository: Repository, time_ms: u64, tolerance_ms: u64) -> Resul
     };
     let until_ms = covered_until_ms(&repository.log_archive(Some(&set)).await?, &set);
     let age_ms = time_ms.saturating_sub(set.created_wall_ms);
-    // An encrypted set accepts no plaintext log.
-    let is_downgraded = !set.key_ids.is_empty() && !repository.encrypts();
+    // A set names the keys that its log needs, and an encrypted one accepts no plaintext.
+    let has_other_key = !repository.writes_with(&set.key_ids);
     Ok(
-        if is_downgraded || set.created_wall_ms > time_ms + 2 * CLOCK_SKEW_MS {
+        if has_other_key || set.created_wall_ms > time_ms + 2 * CLOCK_SKEW_MS {
             Coverage::Broken
         } else if until_ms.is_some_and(|until_ms| until_ms.saturating_add(tolerance_ms) >= time_ms) {
             Coverage::Current(age_ms)

@@ -95,53 +95,51 @@ struct Search<'a> {
     workspace: &'a Workspace,
     name: &'a str,
     revision: i64,
-    /// The key space that last had the name.
+    /// The key space that last had the name, apart from those that have been searched.
     space: Option<Space>,
+    searched: &'a [Space],
     /// The nearest revisions that are known to be restorable.
     before: Option<i64>,
     after: Option<i64>,
 }
 
-/// Returns the state in which the namespace that last had `name` was at `revision`. `latest` is at the latest time.
+/// Returns the state in which a namespace with this `name` was at `revision`. If several have had the name, it is the
+/// last one that had the revision. `latest` is at the latest time.
 pub(super) async fn find(
     workspace: &Workspace,
     latest: &RestoreSource,
     name: &str,
     revision: i64,
 ) -> Result<Found, RestoreError> {
-    let mut search = Search {
-        workspace,
-        name,
-        revision,
-        space: None,
-        before: None,
-        after: None,
-    };
     let latest = latest.with_all_windows().await?;
-    let mut newer_ms = u64::MAX;
-    for window in latest.windows() {
-        let until_ms = newer_ms.clamp(*window.times_ms.start(), *window.times_ms.end());
-        newer_ms = *window.times_ms.start();
-        let source = latest.with_set(window.set, until_ms).await?;
-        if let Some(found) = search.in_window(source, newer_ms).await? {
+    let mut searched = Vec::new();
+    let mut before = None;
+    let mut after = None;
+    loop {
+        let mut search = Search {
+            workspace,
+            name,
+            revision,
+            space: None,
+            searched: &searched,
+            before: None,
+            after: None,
+        };
+        if let Some(found) = search.in_all_windows(&latest).await? {
             return Ok(found);
         }
-        if search.before.is_some() {
-            break;
-        }
+        before = before.max(search.before);
+        after = after.into_iter().chain(search.after).min();
+        let Some(space) = search.space else { break };
+        searched.push(space);
     }
-    if search.space.is_none() {
+    if searched.is_empty() {
         return Err(latest.not_found(name, "in the log archive"));
     }
     let describe = |revision: i64| format!("revision {revision}");
     Err(RestoreError::NotCovered {
         requested: describe(revision),
-        nearest: search
-            .before
-            .into_iter()
-            .chain(search.after)
-            .map(describe)
-            .collect(),
+        nearest: before.into_iter().chain(after).map(describe).collect(),
     })
 }
 
@@ -153,6 +151,20 @@ fn read_error(partition: PartitionId) -> impl Fn(ViewError) -> RestoreError {
 }
 
 impl Search<'_> {
+    async fn in_all_windows(&mut self, latest: &RestoreSource) -> Result<Option<Found>, RestoreError> {
+        let mut newer_ms = u64::MAX;
+        for window in latest.windows() {
+            let until_ms = newer_ms.clamp(*window.times_ms.start(), *window.times_ms.end());
+            newer_ms = *window.times_ms.start();
+            let source = latest.with_set(window.set, until_ms).await?;
+            let found = self.in_window(source, newer_ms).await?;
+            if found.is_some() || self.before.is_some() {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
     /// Whether the source's set has the namespace at a later revision already.
     fn is_too_new(&mut self, source: &RestoreSource) -> bool {
         let located = source.locate(self.name).ok();
@@ -183,9 +195,8 @@ impl Search<'_> {
             .await?;
         let places = replay.observer.places;
         drop(replay.records);
-        self.space = self
-            .space
-            .or(places.iter().rev().find_map(|(_, place)| Some((*place)?.0)));
+        let mut spaces = places.iter().rev().filter_map(|(_, place)| Some((*place)?.0));
+        self.space = self.space.or(spaces.find(|space| !self.searched.contains(space)));
         if self.is_too_new(&source) {
             return Ok(None);
         }

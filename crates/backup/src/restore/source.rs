@@ -46,8 +46,8 @@ pub struct RestoreSource {
     snapshots: Arc<[(SnapshotId, Manifest)]>,
     /// The archive that continues the set, and the time through which it is replayed.
     replay: Option<(Arc<Timeline>, u64)>,
-    /// A warning, if the latest time of the archive is requested and a set is later.
-    newer_set: Option<String>,
+    /// A warning, if the latest time of the archive is requested and the repository has later data.
+    later_data: Option<String>,
 }
 
 /// A summary of what a set would restore.
@@ -175,7 +175,7 @@ impl RestoreSource {
             chosen: Arc::new(chosen),
             snapshots: snapshots.into(),
             replay: None,
-            newer_set: None,
+            later_data: None,
         })
     }
 
@@ -207,7 +207,7 @@ impl RestoreSource {
                 .chosen
                 .passed_over
                 .iter()
-                .chain(&self.newer_set)
+                .chain(&self.later_data)
                 .cloned()
                 .collect(),
             key_ids: set.key_ids.clone(),

@@ -18,9 +18,9 @@ pub(crate) struct Timeline {
     /// The sets that the archive continues, newest first.
     pub(crate) windows: Vec<Window>,
     /// The numbers and the times of all readable sets, newest first.
-    pub(super) sets: Vec<(u64, u64)>,
-    /// Why a set could not be read, if its key is missing.
-    missing_key: Option<Error>,
+    sets: Vec<(u64, u64)>,
+    /// The newest set whose key is missing, and the error that names the key.
+    missing_key: Option<(u64, Error)>,
 }
 
 /// The times that can be restored from one set.
@@ -80,7 +80,7 @@ impl Timeline {
                 Ok(set) => readable.push(set),
                 Err(error) if error.cause.is_transient() => return Err(error),
                 Err(error) if matches!(error.cause, Cause::MissingKey(_)) => {
-                    missing_key = missing_key.or(Some(error))
+                    missing_key = missing_key.or(Some((entry.id.number, error)))
                 }
                 Err(_) => {}
             }
@@ -111,6 +111,28 @@ impl Timeline {
     pub(crate) fn add_earlier(&mut self, windows: &[Window]) {
         let exists = |window: &&Window| self.sets.iter().any(|(set, _)| *set == window.set);
         self.windows.extend(windows.iter().filter(exists).cloned());
+    }
+
+    /// Explains why the repository has data that is later than `time_ms`, the end of the window of `set`.
+    pub(super) fn later_data(&self, set: &SetManifest, time_ms: u64) -> Option<String> {
+        if let Some((newer, taken_ms)) = self.sets.first().filter(|(_, taken_ms)| *taken_ms > time_ms) {
+            let taken = format_time(*taken_ms);
+            return Some(format!(
+                "set {newer} of {taken} is later than the end of the log archive; restore without --to to get it"
+            ));
+        }
+        self.archive.segments.iter().find_map(|(partition, segments)| {
+            let last = segments.last()?.id;
+            let reached = self.archive.chain(set, *partition).segments.pop();
+            let is_cut_off =
+                last.until_ms > time_ms && reached.is_none_or(|reached| reached.id.last < last.last);
+            is_cut_off.then(|| {
+                format!(
+                    "partition {partition} is archived until {}, but after a gap",
+                    format_time(last.until_ms)
+                )
+            })
+        })
     }
 
     /// The times that can be restored, in order, with gaps between them.
@@ -144,7 +166,8 @@ impl Timeline {
             .iter()
             .find(|window| is_latest || window.times_ms.contains(&time_ms));
         // Without its key, a set may hide a later time.
-        if let Some(error) = self.missing_key.take().filter(|_| found.is_none() || is_latest) {
+        let hides = |(hidden, _): &(u64, Error)| found.is_none_or(|window| is_latest && *hidden > window.set);
+        if let Some((_, error)) = self.missing_key.take().filter(hides) {
             return Err(error.into());
         }
         if let Some(window) = found {

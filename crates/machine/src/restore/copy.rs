@@ -46,7 +46,8 @@ pub struct SpaceCopy {
     clock_ms: u64,
     token: u64,
     steps: u64,
-    least_revision: i64,
+    /// The revision from which the copy jumps.
+    begin_revision: i64,
     next: CopyPhase,
 }
 
@@ -58,18 +59,22 @@ impl SpaceCopy {
         let clock_ms = ownership::clock_ms(view, source.slot, 0)?;
         Ok(metadata.restoring().is_none().then_some(SpaceCopy {
             source,
+            begin_revision: metadata.revision,
             metadata,
             clock_ms,
             token,
             steps: 0,
-            least_revision: 0,
             next: CopyPhase::Begin,
         }))
     }
 
-    /// Derives the copy's revision from the time, so that it passes that of an earlier copy with the same name.
+    /// Derives the copy's revision from the time, so that it passes that of an earlier copy with the same name. Only a
+    /// source that is ahead of the clock jumps from its own, which would be the same for every copy.
     pub fn set_time(&mut self, wall_ms: u64) {
-        self.least_revision = super::revision_before_jump(wall_ms);
+        let revision = super::revision_before_jump(wall_ms);
+        if revision > 0 && revision.saturating_add(super::REVISION_JUMP as i64) > self.metadata.revision {
+            self.begin_revision = revision;
+        }
     }
 
     /// The source key space's metadata.
@@ -82,7 +87,7 @@ impl SpaceCopy {
         let first = |kind| key::family(self.source, kind).0;
         let (step, next) = match &self.next {
             CopyPhase::Begin => {
-                let revision = self.metadata.revision.max(self.least_revision);
+                let revision = self.begin_revision;
                 let begin = RestoreStep::Begin(RestoreBegin { revision });
                 (begin, CopyPhase::Leases(first(Kind::Lease)))
             }

@@ -12,6 +12,8 @@ use e2e::{Cluster, secure, until};
 use etcd_client::{DeleteOptions, GetOptions};
 use holdfast_client::{Options, connect_kv};
 
+use crate::snapshot_commands::backdate;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ARCHIVE: [&str; 2] = ["snapshots.archive=true", "snapshots.archive_interval_ms=200"];
 
@@ -190,6 +192,30 @@ async fn writes_since_the_last_set_survive_a_failover_and_the_loss_of_the_cluste
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repeated_rollbacks_never_reuse_a_revision_and_each_generation_can_be_restored() -> Result<()> {
+    let cluster = start(1, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    mark(&cli).await?;
+    cli.json("namespace create team")?;
+    let mut revisions = vec![put(&cluster, "team", "a").await?];
+    for (key, source) in [("b", 0), ("c", 1), ("d", 1)] {
+        cli.json("namespace delete team --yes")?;
+        mark(&cli).await?;
+        cli.json(&format!(
+            "restore -n team --as team --to-revision {}",
+            revisions[source]
+        ))?;
+        revisions.push(put(&cluster, "team", key).await?);
+    }
+    assert_eq!(keys(&cluster, "team").await?, "a b d");
+    assert!(
+        revisions.is_sorted_by(|earlier, later| earlier < later),
+        "{revisions:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleted_service_is_restored_to_a_time() -> Result<()> {
     let cluster = start(1, 1).await?;
     let _host = Daemon::agent(&cluster, "host-a", "a")?;
@@ -288,7 +314,13 @@ async fn verification_and_retention_cover_the_archive() -> Result<()> {
 
     put(&cluster, "default", "new").await?;
     mark(&cli).await?;
+    let hidden = segment.with_file_name("hidden");
+    std::fs::rename(&segment, &hidden)?;
+    let latest = format!("restore --from {} --to latest --dry-run", cluster.repository());
+    cli.check(&latest, 0, &["skipped: "])?;
+    std::fs::rename(&hidden, &segment)?;
     cli.json("snapshot create --wait")?;
+    backdate(Path::new(&cluster.repository().replace("file://", "")))?;
     cli.json("snapshot prune")?;
     until("the segment is swept", TIMEOUT, || async {
         Ok((!segment.exists()).then_some(()))
@@ -321,6 +353,21 @@ async fn encrypted_archive_hides_the_keys_and_needs_the_keyring() -> Result<()> 
     );
     cli.check(&restore, 1, &["--keyring"])?;
     cli.json(&format!("{restore} --keyring {}", cluster.keyring().display()))?;
-    cli.json("restore -n plaintext-marker --as copy --to latest")
+    cli.json("restore -n plaintext-marker --as copy --to latest")?;
+
+    // Once a set has the new key, the present needs no other.
+    let new_key = keyring::Keyring::generate_line();
+    let replace = |text: String| {
+        let next = cluster.dir.path().join("next-keyring");
+        std::fs::write(&next, text).and_then(|()| std::fs::rename(next, cluster.keyring()))
+    };
+    replace(format!(
+        "{new_key}\n{}",
+        std::fs::read_to_string(cluster.keyring())?
+    ))?;
+    cli.json("snapshot create --wait")?;
+    replace(new_key)?;
+    mark(&cli).await?;
+    cli.json("restore -n plaintext-marker --as rotated --to latest")
         .map(drop)
 }

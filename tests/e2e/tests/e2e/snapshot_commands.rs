@@ -238,7 +238,7 @@ fn assert_found_by_time(cluster: &Cluster, shown: &str, set: u64) -> Result<()> 
 }
 
 /// Backdates every file under a directory.
-fn backdate(folder: &Path) -> Result<()> {
+pub(crate) fn backdate(folder: &Path) -> Result<()> {
     for path in files(folder)? {
         if path.is_dir() {
             backdate(&path)?;

@@ -37,7 +37,7 @@ async fn copy(client: &Client, job: &Job, space: &v1::Namespace) -> Result<Snaps
     let taken = restore(client, job.set).await?;
     let (revision, pairs) = restored::read_all(client, COPY).await?;
     // An earlier restore that timed out may still be running and may have filled the empty namespace itself.
-    if revision < taken + REVISION_JUMP as i64 || revision % RestoreJump::FAST as i64 != 0 {
+    if revision < taken + REVISION_JUMP as i64 || revision % (RestoreJump::FAST / 1000) as i64 != 0 {
         return Err(format!(
             "restored revision {taken}, but the copy is at revision {revision}"
         ));

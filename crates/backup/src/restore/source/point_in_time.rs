@@ -26,18 +26,13 @@ impl RestoreSource {
             selected = timeline.select(requested_ms, set);
         }
         let (set, time_ms) = selected?;
-        let newest = timeline.sets.first().copied();
-        let newer = newest.filter(|(_, taken_ms)| requested_ms == u64::MAX && *taken_ms > time_ms);
-        let warning = |(set, taken_ms)| {
-            let taken = format_time(taken_ms);
-            format!(
-                "set {set} of {taken} is later than the end of the log archive; restore without --to to get it"
-            )
-        };
+        let source =
+            RestoreSource::from_set(repository, url, SetSelector::Number(SnapshotSetId(set))).await?;
+        let later_data = (requested_ms == u64::MAX).then(|| timeline.later_data(source.set(), time_ms));
         Ok(RestoreSource {
-            newer_set: newer.map(warning),
+            later_data: later_data.flatten(),
             replay: Some((Arc::new(timeline), time_ms)),
-            ..RestoreSource::from_set(repository, url, SetSelector::Number(SnapshotSetId(set))).await?
+            ..source
         })
     }
 

@@ -130,7 +130,11 @@ fn table(output: &Output, done: &Done) -> String {
         ],
         vec![
             cell(if is_service { "service" } else { "namespace" }),
-            cell(format!("{} at revision {}", done.namespace, status.revision)),
+            // Only the replay tells the revision at a time.
+            cell(match status.revision {
+                0 => done.namespace.clone(),
+                revision => format!("{} at revision {revision}", done.namespace),
+            }),
         ],
     ];
     if status.restored_to_ms != 0 {

@@ -122,7 +122,7 @@ fn check_result(checked: &Verification) -> Result {
     if !corrupt.is_empty() {
         return Err(
             Failure::failed(format!("set {set} is corrupt in partitions {corrupt}")).with_hint(
-                "do not restore from it; a new snapshot uploads the corrupt files again: holdfast snapshot create --wait",
+                "do not restore from it, or only without --to if the notes name just the archived log; a new snapshot uploads the corrupt files again: holdfast snapshot create --wait",
             ),
         );
     }
