@@ -56,6 +56,8 @@ struct Archiver {
     breaks: AtomicU64,
     /// The same for all nodes, at the last poll.
     cluster_breaks: AtomicU64,
+    /// Whether this node stands in for a meta leader that does not archive.
+    stands_in: AtomicBool,
     /// Set by `base` while the archive continues no set until now.
     lacks_set: AtomicBool,
     metrics: Metrics,
@@ -153,6 +155,7 @@ pub(crate) fn register(
         progress: Mutex::default(),
         breaks: AtomicU64::default(),
         cluster_breaks: AtomicU64::default(),
+        stands_in: AtomicBool::default(),
         lacks_set: AtomicBool::default(),
         metrics,
     });
@@ -160,6 +163,26 @@ pub(crate) fn register(
     registry.task(poll(registry.core.clone(), archiver.clone()));
     registry.task(upload_logs(registry.core.clone(), archiver.clone()));
     registry.task(base::run(registry.core.clone(), archiver));
+}
+
+/// The problems that every node reports, whether it archives or not.
+pub(crate) fn cluster_problems(reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+    let mut problems = Vec::new();
+    let others = reports
+        .iter()
+        .filter(|(_, report)| !report.archives && !report.starting);
+    let others: Vec<String> = others.map(|(node, _)| node.to_string()).collect();
+    if !others.is_empty() && reports.values().any(|report| report.archives) {
+        let nodes = others.join(", ");
+        problems.push(format!(
+            "the log archive can have gaps, because snapshots.archive is off on node {nodes}"
+        ));
+    }
+    if reports.values().any(|report| report.archive_lacks_set) {
+        let text = "the log archive continues no snapshot set; the present can be restored once a new set is complete";
+        problems.push(text.to_owned());
+    }
+    problems
 }
 
 fn is_supported(core: &Core) -> bool {
@@ -220,6 +243,16 @@ impl Archiver {
         }
         let breaks = reports.values().map(|report| report.archive_breaks).sum();
         self.cluster_breaks.store(breaks, Ordering::Relaxed);
+        let leader = cluster::observed(reports)
+            .partitions
+            .get(&PartitionId::META)
+            .and_then(|group| group.leader);
+        let is_needed = leader
+            .and_then(|leader| reports.get(&leader))
+            .is_some_and(|report| !report.archives);
+        let first = reports.iter().find(|(_, report)| report.archives);
+        let is_first = first.is_some_and(|(node, _)| *node == core.node_id());
+        self.stands_in.store(is_needed && is_first, Ordering::Relaxed);
         let map = core.map();
         self.progress
             .lock()
@@ -292,7 +325,7 @@ impl Hooks for Archiver {
         }
     }
 
-    fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+    fn problems(&self, _: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
         let Some(core) = self.core.upgrade() else {
             return Vec::new();
         };
@@ -310,9 +343,6 @@ impl Hooks for Archiver {
                 lags.len(),
                 lag.as_secs()
             ));
-        }
-        if reports.values().any(|report| report.archive_lacks_set) {
-            problems.push("the log archive continues no snapshot set; the present can be restored once a new set is complete".to_owned());
         }
         problems
     }

@@ -140,6 +140,7 @@ impl Hooks for BackupHooks {
             return;
         };
         report.takes_snapshots = true;
+        report.archives = snapshotter.archives;
         report.snapshots = snapshotter.report();
         if let Some(failure) = snapshotter.last_failure() {
             report.repository_trouble_lasts = failure.permanent;
@@ -155,8 +156,11 @@ impl Hooks for BackupHooks {
 
     fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
         let core = self.core.upgrade();
-        core.map(|core| problems::problems(&core, reports))
-            .unwrap_or_default()
+        let mut problems = core
+            .map(|core| problems::problems(&core, reports))
+            .unwrap_or_default();
+        problems.extend(archiver::cluster_problems(reports));
+        problems
     }
 
     fn draining(&self) {

@@ -27,6 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use types::{PartitionId, Slot};
 
+pub(crate) use self::attempt::{is_replicated, is_taking_set};
 use self::changes::ChangedKeys;
 
 /// Interval between passes while the map lists a move in progress.

@@ -132,8 +132,10 @@ pub enum Spare {
 pub enum Verdict {
     /// Its leader has reported no load.
     Unknown,
-    /// It takes part in a move, has just done so, or has no slots.
+    /// It takes part in a move, or has just done so.
     Moving,
+    /// It has no slots, and will be retired.
+    Empty,
     /// Its last move has recently failed or was cancelled.
     BackingOff,
     /// These slots should leave it, because it is too large.
@@ -203,8 +205,11 @@ impl Assessor<'_> {
         let is_moving = |entry: &SlotMove| {
             entry.occupies(id.0) || (is_recent(entry) && (entry.source == id.0 || entry.target == id.0))
         };
-        if slot_count == 0 || moves.iter().any(is_moving) {
+        if moves.iter().any(is_moving) {
             return Verdict::Moving;
+        }
+        if slot_count == 0 {
+            return Verdict::Empty;
         }
         let is_setback = |entry: &SlotMove| {
             entry.state() != MoveState::Done

@@ -48,12 +48,13 @@ struct Checker {
     backoff: Duration,
 }
 
-/// Checks the archive while this node leads the meta partition. Never returns.
+/// Checks the archive while this node leads the meta partition, or stands in for the leader. Never returns.
 pub(super) async fn run(core: Arc<Core>, archiver: Arc<Archiver>) {
     let mut checker = None;
     loop {
         sleep(archiver.interval).await;
-        if core.leads(PartitionId::META) && is_supported(&core) {
+        let is_responsible = core.leads(PartitionId::META) || archiver.stands_in.load(Ordering::Relaxed);
+        if is_responsible && is_supported(&core) {
             let checker = checker.get_or_insert_with(|| Checker {
                 known: Default::default(),
                 suspect_until: Instant::now(),

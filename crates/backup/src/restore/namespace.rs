@@ -149,6 +149,9 @@ pub(crate) async fn fetch(
     }
     let copy = SpaceCopy::new(&*records, entry.space, env.rng.nonzero()).map_err(disk)?;
     let mut copy = copy.ok_or_else(|| {
+        if source.time_ms().is_some() {
+            return source.not_found(name, "at that time, when it was still being restored");
+        }
         let text = "the namespace is incomplete: it was being restored at that time";
         source.set_error(Cause::Invalid(text.to_owned()))
     })?;

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use machine::command::{Body, RestoreStep};
 use machine::record::meta::{self, ClusterMap};
 use machine::record::{Space, kv};
 use machine::{Batch, Effect, Outcome, View, ViewError};
@@ -79,6 +80,11 @@ impl Observer for UpToRevision {
     fn last_command(&mut self, batch: &Batch, outcome: &Outcome) -> Option<usize> {
         for (count, (command, reply)) in (1..).zip(batch.commands.iter().zip(&outcome.replies)) {
             if Space::from_wire(command.slot, command.namespace) != Some(self.space) {
+                continue;
+            }
+            // A namespace that is being restored has its new revision before it has its keys.
+            if matches!(&command.body, Some(Body::Restore(restore)) if !matches!(restore.step, Some(RestoreStep::Publish(_))))
+            {
                 continue;
             }
             if reply.revision >= self.revision {
@@ -211,9 +217,12 @@ impl Search<'_> {
                 .map(|(left_ms, _)| source.reach_ms(partition).min(*left_ms));
             let stay = left_ms.map_or_else(|| source.clone(), |left_ms| source.at(left_ms.max(from_ms)));
             let records = self.workspace.open(&stay, partition).await?;
-            let before = kv::namespace(&*records, space)
-                .map_err(read_error(partition))?
-                .revision;
+            let metadata = kv::namespace(&*records, space).map_err(read_error(partition))?;
+            let before = if metadata.restoring().is_some() {
+                1
+            } else {
+                metadata.revision
+            };
             if before == self.revision {
                 let source = source.at(since_ms);
                 return Ok(Some(Found { source, records }));

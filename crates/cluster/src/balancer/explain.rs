@@ -20,6 +20,7 @@ fn name(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Unknown => "unknown",
         Verdict::Moving => "moving",
+        Verdict::Empty => "empty",
         Verdict::BackingOff => "backing-off",
         Verdict::TooLarge(_) => "too-large",
         Verdict::Saturated(..) => "saturated",
@@ -54,6 +55,9 @@ impl Evidence<'_> {
         match verdict {
             Verdict::Unknown => "its leader has not reported a sample of its load".to_owned(),
             Verdict::Moving => "it takes part in a move, or has just done so".to_owned(),
+            Verdict::Empty => {
+                "it has no slots, and is retired once the log archive, if any, has its log".to_owned()
+            }
             Verdict::BackingOff => "its last move has recently failed or was cancelled".to_owned(),
             Verdict::TooLarge(_) => format!("it has {}, more than {limit}", mebibytes(load.size_bytes())),
             Verdict::Saturated(_, Spare::Node(node)) => {

@@ -1,5 +1,6 @@
 //! One attempt to move slots, which the source's leader runs from start to end.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,16 +9,17 @@ use machine::ViewError;
 use machine::command::{TransferBegin, TransferFill, TransferStep};
 use machine::outcome::{Empty, RefusalKind};
 use machine::record::meta::{
-    AbortAttempt, CommitAttempt, MoveChange, MoveState, NodeState, SlotMove, StartAttempt,
+    AbortAttempt, ClusterMap, CommitAttempt, MoveChange, MoveState, NodeState, SlotMove, StartAttempt,
 };
 use machine::record::snapshot;
 use machine::transfer::{BaseHash, SlotCopy, verification};
 use node::meta::allocated;
 use node::{Core, ServerError};
 use planner::placement::is_converged;
+use proto::peer::NodeReport;
 use tokio::time::{Instant, sleep, timeout};
-use types::PartitionId;
 use types::limits::{MOVE_BACKLOG_BYTES, REPLICATION_FACTOR};
+use types::{NodeId, PartitionId};
 
 use super::changes::Subscription;
 use super::{Mover, abort, propose_change, propose_step};
@@ -113,7 +115,21 @@ pub(super) async fn run(mover: &Mover, entry: SlotMove) -> Result<(), ServerErro
     }
 }
 
-fn is_taking_set(core: &Core) -> Result<bool, ServerError> {
+/// Whether a partition is as well replicated as the cluster allows.
+pub(crate) fn is_replicated(
+    map: &ClusterMap,
+    reports: &BTreeMap<NodeId, NodeReport>,
+    partition: PartitionId,
+) -> bool {
+    let groups = observed(reports).partitions;
+    let active = map.nodes.iter().filter(|node| node.state() == NodeState::Active);
+    let needed = active.count().min(REPLICATION_FACTOR);
+    let desired = map.partitions.iter().find(|known| known.id == partition.0);
+    let found = desired.zip(groups.get(&partition));
+    found.is_some_and(|(desired, group)| is_converged(desired, group) && group.voters.len() >= needed)
+}
+
+pub(crate) fn is_taking_set(core: &Core) -> Result<bool, ServerError> {
     Ok(core.read_meta(snapshot::is_taking_set)?.unwrap_or(false))
 }
 
@@ -197,15 +213,8 @@ impl Attempt<'_> {
         let deadline = Instant::now() + REPLICATION_TIMEOUT;
         while Instant::now() < deadline {
             self.check_current()?;
-            let groups = observed(&self.core.collect_reports(&[self.target.0], false).await).partitions;
-            let map = self.core.map();
-            let active = map.nodes.iter().filter(|node| node.state() == NodeState::Active);
-            let needed = active.count().min(REPLICATION_FACTOR);
-            let desired = map.partitions.iter().find(|known| known.id == self.target.0);
-            if let Some((desired, group)) = desired.zip(groups.get(&self.target))
-                && is_converged(desired, group)
-                && group.voters.len() >= needed
-            {
+            let reports = self.core.collect_reports(&[self.target.0], false).await;
+            if is_replicated(&self.core.map(), &reports, self.target) {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;

@@ -15,7 +15,7 @@ use types::{PartitionId, Slot};
 
 use super::change::failed_precondition;
 use super::namespace::{MAX_CONCURRENT_READS, namespace_stats};
-use crate::moves::move_change;
+use crate::moves::{is_replicated, is_taking_set, move_change};
 
 /// Implements `Cluster.MoveSlots`.
 pub(super) async fn create(
@@ -97,6 +97,15 @@ pub(super) async fn list(core: &Core) -> Result<v1::ListSlotMovesResponse, Serve
             let replicas = reports.values().flat_map(|report| &report.replicas);
             let received = replicas.filter(|replica| entry.occupies(replica.partition));
             described.copied_bytes = received.map(|replica| replica.received_bytes).max().unwrap_or(0);
+            let is_copying = entry.state() == MoveState::Copying;
+            if is_copying && !is_replicated(&map, &reports, PartitionId(entry.target)) {
+                described.waiting_for = format!("all replicas of partition {}", entry.target);
+            }
+        }
+    }
+    if is_taking_set(core)? {
+        for described in moves.iter_mut().filter(|described| described.ended_wall_ms == 0) {
+            "a snapshot set to complete".clone_into(&mut described.waiting_for);
         }
     }
     Ok(v1::ListSlotMovesResponse { moves })
@@ -131,6 +140,7 @@ fn describe(entry: &SlotMove, map: &ClusterMap) -> v1::SlotMove {
         copied_bytes: 0,
         started_wall_ms: entry.started_wall_ms,
         ended_wall_ms: entry.ended_wall_ms,
+        waiting_for: String::new(),
     }
 }
 

@@ -171,3 +171,17 @@ fn cancelled_move_is_not_repeated_soon() {
     assert_eq!([0, 599, 600].map(|now_ms| world.plan(now_ms)), [None, None, None]);
     assert!(world.plan(630).is_some());
 }
+
+#[test]
+fn partition_that_awaits_its_retirement_delays_no_merge() {
+    let mut world = World::new(3, 5);
+    world.map.partitions.push(Partition {
+        id: 6,
+        ..Partition::default()
+    });
+    assert_eq!(world.plan(0), None);
+    assert!(matches!(
+        world.plan(POLICY.merge_after_ms),
+        Some(Reshape::Merge(..))
+    ));
+}

@@ -212,7 +212,23 @@ async fn repeated_rollbacks_never_reuse_a_revision_and_each_generation_can_be_re
         revisions.is_sorted_by(|earlier, later| earlier < later),
         "{revisions:?}"
     );
+    cli.json(&format!(
+        "restore -n team --as first --to-revision {}",
+        revisions[1] - 1
+    ))?;
+    assert_eq!(keys(&cluster, "first").await?, "a");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn meta_leader_that_does_not_archive_is_reported_and_another_node_takes_the_set() -> Result<()> {
+    let mut cluster = Cluster::start(1, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    cli.json("partition freeze")?;
+    cluster.settings.extend(ARCHIVE.map(str::to_owned));
+    cluster.add_node()?;
+    mark(&cli).await?;
+    cli.check_output("status", &["snapshots.archive is off on node 1"])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,7 +247,7 @@ async fn deleted_service_is_restored_to_a_time() -> Result<()> {
     let restore = "restore --namespace default/web --as default/again";
     cli.check(&format!("{restore} --to-revision 2"), 1, &["not to a revision"])?;
     cli.check(&format!("{restore} --to {before}"), 0, &["replayed through"])?;
-    cli.check("-o json service show again", 0, &["612"]).map(drop)
+    cli.check("service get again", 0, &["612"]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -312,13 +328,18 @@ async fn verification_and_retention_cover_the_archive() -> Result<()> {
     let restore = format!("restore -n default --as copy --to {old}");
     cli.check(&restore, 1, &["cannot replay the log archive"])?;
 
-    put(&cluster, "default", "new").await?;
-    mark(&cli).await?;
-    let hidden = segment.with_file_name("hidden");
-    std::fs::rename(&segment, &hidden)?;
+    for key in ["lost-marker", "new"] {
+        put(&cluster, "default", key).await?;
+        mark(&cli).await?;
+    }
+    for path in segments(&cluster)?
+        .iter()
+        .filter(|path| contains(path, "lost-marker"))
+    {
+        std::fs::remove_file(path)?;
+    }
     let latest = format!("restore --from {} --to latest --dry-run", cluster.repository());
     cli.check(&latest, 0, &["skipped: "])?;
-    std::fs::rename(&hidden, &segment)?;
     cli.json("snapshot create --wait")?;
     backdate(Path::new(&cluster.repository().replace("file://", "")))?;
     cli.json("snapshot prune")?;
@@ -331,7 +352,7 @@ async fn verification_and_retention_cover_the_archive() -> Result<()> {
         "restore -n default --as copy --to {}",
         mark(&cli).await?
     ))?;
-    assert_eq!(keys(&cluster, "copy").await?, "new old-marker");
+    assert_eq!(keys(&cluster, "copy").await?, "lost-marker new old-marker");
     Ok(())
 }
 

@@ -153,6 +153,15 @@ async fn move_finishes_after_all_controllers_are_killed_during_the_copy() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn waiting_move_names_the_cause() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    cli.json("snapshot create --min-log-id 1000000000")?;
+    cli.json("namespace move default --no-wait")?;
+    cli.check_output("partition moves", &["a snapshot set to complete"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn set_and_survivor_of_a_reshaped_cluster_start_clusters_that_can_move_again() -> Result<()> {
     let mut old = Cluster::start(1, 2).await?;
     let cli = Cli::new(&old.nodes[0].client)?;

@@ -141,6 +141,7 @@ fn row(context: &Context, entry: &v1::SlotMove, can_write: bool) -> Markup {
             td {
                 (ui::badge(tone, &entry.state))
                 @if entry.copied_bytes > 0 { div .muted { (format::size(entry.copied_bytes)) " copied" } }
+                @if !entry.waiting_for.is_empty() { div .muted.wrap { "Waiting for " (entry.waiting_for) } }
                 @if !entry.error.is_empty() { div .muted.wrap { (ui::prose(&entry.error)) } }
             }
             td .number { (entry.source) }

@@ -68,9 +68,12 @@ async fn follow(session: &Session, mut current: v1::SlotMove, view: &View) -> Re
     let mut shown = None;
     while matches!(current.state.as_str(), "pending" | "copying") {
         let tenths = (10 * current.copied_bytes / current.size_bytes.max(1)).min(9) as u32;
-        let stage = (current.attempts.max(1), tenths);
-        if shown.replace(stage) != Some(stage) {
+        let stage = (current.attempts.max(1), tenths, current.waiting_for.clone());
+        if shown.replace(stage.clone()) != Some(stage) {
             let mut text = format!("copied {}", size(current.copied_bytes));
+            if !current.waiting_for.is_empty() {
+                text = format!("{text}; waiting for {}", current.waiting_for);
+            }
             if !current.error.is_empty() {
                 text = format!("{text}; an earlier attempt was aborted: {}", current.error);
             }
@@ -150,6 +153,7 @@ fn table(output: &Output, moves: &[v1::SlotMove]) -> String {
             cell(slot_count(entry)),
             cell(size(entry.size_bytes)),
             cell(entry.attempts),
+            cell(&entry.waiting_for),
             cell(&entry.error),
         ]
     });
@@ -162,6 +166,7 @@ fn table(output: &Output, moves: &[v1::SlotMove]) -> String {
         "SLOTS",
         "SIZE",
         "ATTEMPTS",
+        "WAITING FOR",
         "LAST ERROR",
     ];
     output.table(&header, rows.collect())
