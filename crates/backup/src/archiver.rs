@@ -38,12 +38,14 @@ use crate::snapshotter::Snapshotter;
 const FOLLOWER_DELAY: u32 = 3;
 /// Number of intervals for which a partition without slots is kept while the end of its log is not archived.
 const RETIREMENT_DELAY: u32 = 60;
+/// How long a node that is about to stop tries to archive its logs.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of intervals of lag from which `holdfast status` reports it, and the least such lag.
 const REPORTED_LAG: u32 = 6;
 const MIN_REPORTED_LAG: Duration = Duration::from_secs(10);
 
 /// One node's share of the archive.
-struct Archiver {
+pub(crate) struct Archiver {
     core: Weak<Core>,
     snapshotter: Arc<Snapshotter>,
     interval: Duration,
@@ -159,6 +161,7 @@ pub(crate) fn register(
         lacks_set: AtomicBool::default(),
         metrics,
     });
+    snapshotter.archiver.get_or_init(|| Arc::downgrade(&archiver));
     registry.hooks(archiver.clone());
     registry.task(poll(registry.core.clone(), archiver.clone()));
     registry.task(upload_logs(registry.core.clone(), archiver.clone()));
@@ -224,6 +227,28 @@ async fn upload_logs(core: Arc<Core>, archiver: Arc<Archiver>) {
             let uploader = idle.remove(&partition).unwrap_or_default();
             let upload = uploader.run(core.clone(), archiver.clone(), replica);
             running.insert(partition, AbortOnDropHandle::new(tokio::spawn(upload)));
+        }
+    }
+}
+
+impl Snapshotter {
+    /// Archives the logs of all local replicas until now. A node does this before it stops, while there is still a
+    /// quorum, so that a cluster that was shut down cleanly can be restored to its end.
+    pub async fn flush_archive(&self, core: &Arc<Core>) {
+        let archiver = self.archiver.get().and_then(Weak::upgrade);
+        let Some(archiver) = archiver.filter(|_| is_supported(core)) else {
+            return;
+        };
+        let replicas = core
+            .raft()
+            .replicas()
+            .into_iter()
+            .filter(|replica| !replica.is_quarantined());
+        let uploads =
+            replicas.map(|replica| Uploader::default().run(core.clone(), archiver.clone(), replica));
+        let uploads = futures::future::join_all(uploads.collect::<Vec<_>>());
+        if tokio::time::timeout(FLUSH_TIMEOUT, uploads).await.is_err() {
+            tracing::warn!("stopping before the end of the log is archived");
         }
     }
 }

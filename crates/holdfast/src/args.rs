@@ -223,17 +223,19 @@ pub fn point_in_time(text: &str) -> Result<u64, String> {
     if text == "latest" {
         return Ok(u64::MAX);
     }
-    timestamp(text).or_else(|error| {
-        let parse = chrono::DateTime::parse_from_rfc3339;
-        let time = parse(text)
-            .or_else(|_| parse(&format!("{text}Z")))
-            .map_err(|_| &error)?;
-        let time_ms = u64::try_from(time.timestamp_millis()).map_err(|_| &error)?;
-        Ok(if text.contains('.') {
+    let text = text.trim_end_matches(" UTC");
+    let precise = || {
+        let parse = |text: &str| chrono::DateTime::parse_from_str(&text.replacen(' ', "T", 1), "%FT%T%.f%#z");
+        let time = parse(text).or_else(|_| parse(&format!("{text}Z"))).ok()?;
+        let time_ms = u64::try_from(time.timestamp_millis()).ok()?;
+        Some(if text.contains('.') {
             time_ms.max(1)
         } else {
             time_ms + 999
         })
+    };
+    timestamp(text).ok().or_else(precise).ok_or_else(|| {
+        format!("{text:?} is neither `latest` nor a time such as 2026-03-01T12:30:14 (UTC) or 2026-03-01T14:30:14.250+02:00")
     })
 }
 

@@ -162,8 +162,13 @@ impl Controller {
         self.node.http_address()
     }
 
-    /// Transfers leaderships, drains requests, closes the ports and stops Raft.
+    /// Archives the logs, transfers leaderships, drains requests, closes the ports and stops Raft.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        self.node.shutdown()
+        Box::pin(async move {
+            if let Some(snapshotter) = self.snapshotter {
+                snapshotter.flush_archive(self.node.core()).await;
+            }
+            self.node.shutdown().await;
+        })
     }
 }

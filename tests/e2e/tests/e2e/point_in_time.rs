@@ -232,6 +232,24 @@ async fn meta_leader_that_does_not_archive_is_reported_and_another_node_takes_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn clean_shutdown_archives_the_last_write() -> Result<()> {
+    let mut old = start(1, 2).await?;
+    let cli = Cli::new(&old.nodes[0].client)?;
+    mark(&cli).await?;
+    old.stop(0).await?;
+    old.nodes[0]
+        .extra_args
+        .push("--set=snapshots.archive_interval_ms=600000".to_owned());
+    old.start_node(0)?;
+    old.wait_ready(1).await?;
+    put(&old, "default", "last").await?;
+    old.stop(0).await?;
+    let new = restore_cluster(&cli, &old, "--to latest").await?;
+    assert_eq!(keys(&new, "default").await?, "last");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleted_service_is_restored_to_a_time() -> Result<()> {
     let cluster = start(1, 1).await?;
     let _host = Daemon::agent(&cluster, "host-a", "a")?;
