@@ -131,7 +131,7 @@ test-manual: deps-test dev ## run the commands of the README's tour and of the g
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
 	@scripts/list-skips.sh $(MAKE) --no-print-directory test-rustdoc demo-elastic test-operations test-upgrade test-install test-systemd test-etcd-programs \
-	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities test-chaos-archive
+	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities test-chaos-archive test-sim-archive
 
 test-rustdoc: deps ## build the documentation of all crates, and fail on a warning
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
@@ -204,6 +204,10 @@ test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: deps
 	run() { JEPSEN_NO_BUILD=1 jepsen/run $(CHAOS); }; \
 	run || { [ $$? = 2 ] && run; }; \
 	else scripts/skip.sh machine $@ "needs root, /dev/fuse and /dev/net/tun"; fi
+
+test-sim-archive: deps ## simulate moves and restores to random times under faults, with two seeds
+	$(CARGO) build --locked --workspace --bin sim
+	$(DEV)/sim --seeds 2..4 --jobs $(JOBS) --workloads archive,moves --faults kill,cut,repository,speed
 
 sim: deps ## simulate clusters under faults: SEEDS=0..200 JOBS=2
 	$(CARGO) build --profile sim --locked --workspace --bin sim

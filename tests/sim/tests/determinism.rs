@@ -61,19 +61,6 @@ fn revoked_tokens_are_rejected_and_the_run_is_deterministic() {
 }
 
 #[test]
-fn restores_to_random_times_agree_with_the_history_while_slots_move() {
-    let faults = "kill,cut,repository,speed";
-    check(&[
-        "--seeds",
-        "2..3",
-        "--workloads",
-        "archive,moves",
-        "--faults",
-        faults,
-    ]);
-}
-
-#[test]
 fn entities_survive_faults_of_members_and_the_run_is_deterministic() {
     let faults = "kill,cut,member-kill,member-pause,member-cut";
     let stdout = check(&[
