@@ -6,12 +6,13 @@ use anyhow::{Context, ensure};
 use holdfast_client::v1::move_slots_request::Operation as Move;
 use holdfast_client::{NewNamespace, PartitionId, v1};
 use tokio::time::{Instant, sleep};
+use types::limits::DEFAULT_PARTITIONS;
 
 use super::permits::of_size;
 use super::{ClientImpact, client_of, half_peak, megabytes, row, unschedule};
 use crate::kv::Connection;
 use crate::load::{self, Load, Operation, VALUE_BYTES};
-use crate::measure::{Namespace, create_namespaces, largest, median, write_keys};
+use crate::measure::{Namespace, create_namespaces, largest, median, partitions, write_keys};
 use crate::report::{Row, Section, Target, medians};
 use crate::system::{DEFAULT_CLUSTER, System};
 use crate::{Options, process, progress};
@@ -75,7 +76,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     ));
     Ok(Section {
         title: "Moving namespaces".to_owned(),
-        note: "A namespace moves to a new partition, while clients write to another at half the peak rate. The pause is \
+        note: "A namespace moves to a new partition or back, while clients write to another at half the peak rate. The pause is \
             the slowest put of one client that writes to the moving namespace. Memory is the largest increase of any \
             node's resident set during a move without load. For the split and the merge, 64 clients write to 16 \
             namespaces without retries. Command: `make bench ONLY=moves`."
@@ -106,11 +107,24 @@ async fn perform(system: &System, operation: Move) -> anyhow::Result<v1::SlotMov
     }
 }
 
+/// Moves a namespace to a new partition or, if it has one of its own, back to an original one without the load.
 async fn move_namespace(system: &System, name: &str) -> anyhow::Result<()> {
-    let name = name.to_owned();
-    perform(system, Move::Namespace(v1::MoveNamespace { name, to: None }))
-        .await
-        .map(drop)
+    let all = partitions(&system.endpoints[0]).await?;
+    let holder = |name: &str| {
+        let found = all
+            .iter()
+            .find(|partition| partition.namespaces.iter().any(|held| held == name));
+        found
+            .map(|partition| partition.id)
+            .context("no partition has the namespace")
+    };
+    let loaded = holder("default")?;
+    let has_own = holder(name)? > DEFAULT_PARTITIONS;
+    let request = v1::MoveNamespace {
+        name: name.to_owned(),
+        to: (1..=DEFAULT_PARTITIONS).find(|id| has_own && *id != loaded),
+    };
+    perform(system, Move::Namespace(request)).await.map(drop)
 }
 
 /// Returns the slowest put to the namespace during its move, in milliseconds.
