@@ -67,6 +67,8 @@ struct Run {
     probe: Option<JoinHandle<ProbeResult>>,
     clients: u64,
     violations: Vec<String>,
+    /// Stops the workloads that reconfigure the cluster, which cannot converge until they do.
+    stop_reconfiguring: Arc<AtomicBool>,
 }
 
 /// Performs one run. An error means that the harness failed. Violations are part of the report.
@@ -200,6 +202,7 @@ impl Run {
             probe: None,
             clients: 0,
             violations: Vec::new(),
+            stop_reconfiguring: Arc::default(),
         })
     }
 
@@ -361,10 +364,18 @@ impl Run {
     /// Returns a new client of the workload with this name.
     fn client(&mut self, name: &str) -> Client {
         self.clients += 1;
+        let reconfigures =
+            |workload: &Arc<dyn Workload>| workload.name() == name && workload.reconfigures_cluster();
+        let stop = if self.workloads.iter().any(reconfigures) {
+            &self.stop_reconfiguring
+        } else {
+            &self.site.stop
+        };
         Client {
             id: self.clients,
             context: ClientContext {
                 identity: self.identities.get(name).cloned(),
+                stop: stop.clone(),
                 ..self.site.clone()
             },
         }

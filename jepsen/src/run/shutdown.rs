@@ -36,6 +36,7 @@ impl Run {
         cluster: &mut Cluster,
         scheduler: &mut FaultScheduler,
     ) -> Result<()> {
+        self.stop_reconfiguring.store(true, Ordering::Relaxed);
         let end = self.now() + self.options.ground.patience;
         loop {
             scheduler.reap_and_restart(cluster, self.now())?;
@@ -64,6 +65,7 @@ impl Run {
     /// only if it has already found a violation.
     pub(super) async fn stop(&mut self, clients: &mut JoinSet<()>) -> Result<()> {
         self.site.stop.store(true, Ordering::Relaxed);
+        self.stop_reconfiguring.store(true, Ordering::Relaxed);
         let stopped = tokio::time::timeout(STOP_TIMEOUT, join_all(clients)).await;
         if let Ok(ended) = stopped {
             return ended;
