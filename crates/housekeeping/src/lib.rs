@@ -21,7 +21,7 @@ use machine::command::Body;
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, NamespaceIds};
 use machine::{Command, Effect, Outcome, View, ViewError};
-use node::{Core, Hooks, Registry, Renewals};
+use node::{Core, Hooks, RecentWrites, Registry, Renewals};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use types::PartitionId;
@@ -93,10 +93,11 @@ fn plan_partition(
     clock_ms: u64,
     partition: PartitionId,
     map_view: Option<&MapView>,
+    has_writers: bool,
 ) -> Result<Vec<Command>, ViewError> {
     let mut commands = lease::expiries(view, clock_ms)?;
     commands.extend(compaction::steps(view)?);
-    commands.extend(slots::clear_step(view)?);
+    commands.extend(slots::clear_step(view, has_writers)?);
     if let Some(map_view) = map_view {
         if let Some(configured) = map_view.configured.get(&partition) {
             commands.extend(settings::outdated(view, configured)?);
@@ -117,6 +118,7 @@ async fn run(core: Arc<Core>) {
     let mut last_full_round = tokio::time::Instant::now();
     let mut in_flight = InFlightProposals::default();
     let mut idle = IdlePartitions::new();
+    let mut writes = RecentWrites::default();
     loop {
         tokio::select! {
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
@@ -136,7 +138,8 @@ async fn run(core: Arc<Core>) {
             last_full_round = tokio::time::Instant::now();
             idle.clear();
         }
-        run_round(&core, is_full_round, &mut in_flight, &mut idle).await;
+        let has_writers = writes.check(core.metrics());
+        run_round(&core, is_full_round, has_writers, &mut in_flight, &mut idle).await;
     }
 }
 
@@ -156,6 +159,7 @@ struct InFlightProposals {
 async fn run_round(
     core: &Arc<Core>,
     is_full_round: bool,
+    has_writers: bool,
     in_flight: &mut InFlightProposals,
     idle: &mut IdlePartitions,
 ) {
@@ -173,7 +177,7 @@ async fn run_round(
     let scanned = core
         .env()
         .blocking
-        .run(move || plan_partitions(node.renewals(), replicas, map_view));
+        .run(move || plan_partitions(node.renewals(), replicas, map_view, has_writers));
     let Ok((planned, now_idle)) = scanned.await else {
         return;
     };
@@ -196,6 +200,7 @@ fn plan_partitions(
     renewals: &Renewals,
     replicas: Vec<raft::Replica>,
     map_view: Option<MapView>,
+    has_writers: bool,
 ) -> (Vec<(raft::Replica, Vec<Command>)>, IdlePartitions) {
     let mut planned = Vec::new();
     let mut idle = IdlePartitions::new();
@@ -205,7 +210,7 @@ fn plan_partitions(
         let applied = replica.applied_index();
         let view = replica.view();
         let clock_ms = replica.clock_ms();
-        let mut plan = plan_partition(&*view, clock_ms, partition, map_view.as_ref());
+        let mut plan = plan_partition(&*view, clock_ms, partition, map_view.as_ref(), has_writers);
         if let Ok(commands) = &mut plan {
             lease::add_last_renewals(renewals, &replica, commands);
         }

@@ -16,7 +16,9 @@ use types::epoch::{LARGE_VALUES_SINCE, LINKED_HISTORY_SINCE, ROLLOUTS_SINCE, SER
 pub use key_ranges::KeyRanges;
 pub use properties::Properties;
 pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
-pub use transfer::{RawRecord, TransferBegin, TransferCommand, TransferFill, TransferStep, TransferVerify};
+pub use transfer::{
+    RawRecord, TransferBegin, TransferClear, TransferCommand, TransferFill, TransferStep, TransferVerify,
+};
 
 /// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
 pub const BATCH_FORMAT: u32 = 5;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use machine::ViewError;
@@ -14,7 +13,7 @@ use machine::record::meta::{
 use machine::record::snapshot;
 use machine::transfer::{BaseHash, SlotCopy, verification};
 use node::meta::allocated;
-use node::{Core, ServerError};
+use node::{Core, RecentWrites, ServerError};
 use planner::placement::is_converged;
 use proto::peer::NodeReport;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,8 +36,6 @@ const COPY_ALLOWANCE_BYTES: u64 = 256 << 20;
 /// A copy is throttled until it has sent this many times the slots' initial size, or its backlog has reached this size.
 const MAX_THROTTLED_COPIES: u64 = 2;
 const MAX_THROTTLED_BACKLOG_BYTES: usize = MOVE_BACKLOG_BYTES / 16;
-/// A copy is not throttled once no client has written for this long.
-const QUIET_PERIOD: Duration = Duration::from_millis(100);
 /// The longest pause after a throttled step.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 /// Delay before a step is retried.
@@ -79,6 +76,7 @@ struct Attempt<'a> {
     /// Number of `Fill` steps so far.
     steps: u64,
     copied_bytes: u64,
+    writes: RecentWrites,
 }
 
 /// Starts an attempt of a pending move, and commits or aborts it.
@@ -101,6 +99,7 @@ pub(super) async fn run(mover: &Mover, entry: SlotMove) -> Result<(), ServerErro
         entry,
         steps: 0,
         copied_bytes: 0,
+        writes: RecentWrites::default(),
     };
     match attempt.run().await {
         Ok(()) | Err(AttemptError::Ended) => Ok(()),
@@ -131,6 +130,11 @@ pub(crate) fn is_replicated(
 
 pub(crate) fn is_taking_set(core: &Core) -> Result<bool, ServerError> {
     Ok(core.read_meta(snapshot::is_taking_set)?.unwrap_or(false))
+}
+
+/// Leaves the CPUs and disks to clients after a step that began at `started`.
+async fn pause_after(started: Instant) {
+    sleep(started.elapsed().min(MAX_PAUSE)).await;
 }
 
 impl Attempt<'_> {
@@ -244,11 +248,12 @@ impl Attempt<'_> {
     }
 
     /// Returns the hash of the slots when the attempt began, and their size.
-    async fn base_hash(&self) -> Result<(u128, u64), AttemptError> {
+    async fn base_hash(&mut self) -> Result<(u128, u64), AttemptError> {
         let view = self.source_replica()?.view();
         let mut hash = BaseHash::new(&*view, self.epoch)?;
         loop {
             self.check_current()?;
+            let started = Instant::now();
             let view = view.clone();
             let stepped = self.core.env().blocking.run(move || (hash.step(&*view), hash));
             let (sum, rest) = stepped.await?;
@@ -256,31 +261,29 @@ impl Attempt<'_> {
                 Some(sum) => return Ok((sum, rest.size_bytes())),
                 None => hash = rest,
             }
+            if self.has_writers() {
+                pause_after(started).await;
+            }
         }
     }
 
     /// Copies the slots until little is left to do while they are frozen.
     async fn copy(&mut self, changes: &Subscription<'_>, size_bytes: u64) -> Result<SlotCopy, AttemptError> {
         let mut copy = SlotCopy::new(&self.entry.slots);
-        let mut written_at = None;
         while !copy.has_scanned() {
             // History that is appended ahead of the copy is no backlog, but can keep it from ending.
             if self.copied_bytes > MAX_COPIES * size_bytes + COPY_ALLOWANCE_BYTES {
                 return Err(AttemptError::Outrun);
             }
             let started = Instant::now();
-            let revisions = self.revisions();
             copy = self.copy_step(copy, changes).await?;
             if copy.is_throttled {
-                sleep(started.elapsed().min(MAX_PAUSE)).await;
+                pause_after(started).await;
             }
             // Clients come first, unless they write so much to the slots that a throttled copy would never end.
             let keeps_up = self.copied_bytes < MAX_THROTTLED_COPIES * size_bytes
                 && copy.backlog_bytes() < MAX_THROTTLED_BACKLOG_BYTES;
-            if self.revisions() != revisions {
-                written_at = Some(Instant::now());
-            }
-            copy.is_throttled = keeps_up && written_at.is_some_and(|at| at.elapsed() < QUIET_PERIOD);
+            copy.is_throttled = self.has_writers() && keeps_up;
         }
         copy.is_throttled = false;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
@@ -301,9 +304,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// The number of clients' writes that this node has applied.
-    fn revisions(&self) -> u64 {
-        self.core.metrics().revisions.load(Ordering::Relaxed)
+    fn has_writers(&mut self) -> bool {
+        self.writes.check(self.core.metrics())
     }
 
     async fn copy_step(

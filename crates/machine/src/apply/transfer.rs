@@ -8,13 +8,18 @@ use types::injected_bug::{self, InjectedBug};
 use types::limits;
 
 use super::{CommandError, Context, refusal};
-use crate::command::{TransferBegin, TransferCommand, TransferFill, TransferStep, TransferVerify};
+use crate::command::{
+    TransferBegin, TransferClear, TransferCommand, TransferFill, TransferStep, TransferVerify,
+};
 use crate::outcome::{CommandResult, Effect, Empty, Refusal, RefusalKind, StepResult};
 use crate::record::key::{self, Kind};
 use crate::record::ownership::{self, Ownership, Phase, Tenure, Transfer};
 use crate::record::slot_set::{SlotSet, all_slots};
 use crate::transfer::RangeScan;
 use crate::view::ViewError;
+
+/// How much smaller a throttled [`TransferStep::Clear`] is.
+const THROTTLED_CLEAR_DIVISOR: usize = 8;
 
 /// The refusal of a request for a slot that the partition does not serve.
 pub(crate) fn not_served(slot: Slot) -> Refusal {
@@ -46,7 +51,7 @@ pub(super) fn transfer(
         TransferStep::Freeze(_) => freeze(context, &mut record, epoch)?,
         TransferStep::Verify(request) => verify(context, current(&mut record, epoch)?, request)?,
         TransferStep::Settle(has_moved) => settle(context, &mut record, epoch, *has_moved)?,
-        TransferStep::Clear(_) => return Ok(CommandResult::Step(clear(context)?)),
+        TransferStep::Clear(request) => return Ok(CommandResult::Step(clear(context, request)?)),
     }
     context.set_ownership(record);
     Ok(CommandResult::Empty(Empty {}))
@@ -223,13 +228,20 @@ fn settle(
 }
 
 /// No slots are being received while records remain to be removed, so all that are not owned can go.
-fn clear(context: &mut Context<'_>) -> Result<StepResult, ViewError> {
+fn clear(context: &mut Context<'_>, request: &TransferClear) -> Result<StepResult, ViewError> {
     let mut record = context.ownership.clone();
     let Some(from) = &record.clear_from else {
         return Ok(StepResult::default());
     };
     let foreign: SlotSet = all_slots().filter(|slot| record.owned(*slot).is_none()).collect();
     let mut scan = RangeScan::starting_at(&foreign, from);
+    let divisor = if request.is_throttled {
+        THROTTLED_CLEAR_DIVISOR
+    } else {
+        1
+    };
+    let max_records = limits::COMPACT_STEP_RECORDS / divisor;
+    let max_bytes = limits::COMPACT_STEP_BYTES / divisor as u64;
     let overlay = &context.overlay;
     let mut found = Vec::new();
     let mut found_bytes = 0;
@@ -239,7 +251,7 @@ fn clear(context: &mut Context<'_>) -> Result<StepResult, ViewError> {
             overlay.hash_of(record_key, value),
         ));
         found_bytes += (record_key.len() + value.len()) as u64;
-        if found.len() >= limits::COMPACT_STEP_RECORDS || found_bytes >= limits::COMPACT_STEP_BYTES {
+        if found.len() >= max_records || found_bytes >= max_bytes {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())

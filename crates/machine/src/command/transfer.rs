@@ -39,7 +39,7 @@ pub enum TransferStep {
     Settle(bool),
     /// Removes a bounded number of records of slots that the partition does not own.
     #[prost(message, tag = "8")]
-    Clear(Empty),
+    Clear(TransferClear),
 }
 
 /// See [`TransferStep::Send`] and [`TransferStep::Receive`].
@@ -85,4 +85,12 @@ pub struct TransferVerify {
     /// The source's [`State::restores`](crate::record::state::State::restores), which its sessions refer to.
     #[prost(uint64, tag = "3")]
     pub restores: u64,
+}
+
+/// See [`TransferStep::Clear`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct TransferClear {
+    /// Whether the step is small, because clients' requests wait while it is applied.
+    #[prost(bool, tag = "1")]
+    pub is_throttled: bool,
 }

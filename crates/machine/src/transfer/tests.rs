@@ -5,7 +5,7 @@ use types::{NamespaceId, PartitionId, Slot};
 use super::*;
 use crate::command::{
     Body, Command, DeleteRangeRequest, LastRenewal, LeaseExpire, LeaseGrant, LeaseIds, SessionOpen,
-    TransferBegin, TransferCommand, TransferFill, TransferStep,
+    TransferBegin, TransferClear, TransferCommand, TransferFill, TransferStep,
 };
 use crate::outcome::{CommandResult, Empty, RefusalKind};
 use crate::query::{LeaseQuery, QueryKind, QueryResult};
@@ -60,7 +60,10 @@ fn is_served(replica: &mut Replica) -> bool {
 
 fn clear(replica: &mut Replica) {
     while ownership::read(&replica.view).unwrap().clear_from.is_some() {
-        assert_eq!(step(replica, 0, TransferStep::Clear(Empty {})), None);
+        assert_eq!(
+            step(replica, 0, TransferStep::Clear(TransferClear::default())),
+            None
+        );
     }
 }
 
@@ -220,6 +223,23 @@ fn records_that_change_during_the_copy_arrive_byte_for_byte() {
             .unwrap()
             .is_some()
     );
+}
+
+#[test]
+fn throttled_steps_remove_the_moved_records_a_few_at_a_time() {
+    let mut moved = Move::new();
+    for number in 0..300 {
+        moved.source.put(&format!("key-{number}"), "1");
+    }
+    moved.begin();
+    assert_eq!(moved.freeze_and_verify(), None);
+    assert_eq!(step(&mut moved.source, 1, TransferStep::Settle(true)), None);
+    let before = records(&moved.source).len();
+    let throttled = TransferStep::Clear(TransferClear { is_throttled: true });
+    assert_eq!(step(&mut moved.source, 0, throttled), None);
+    assert_eq!(before - records(&moved.source).len(), 250);
+    clear(&mut moved.source);
+    assert_eq!(records(&moved.source), []);
 }
 
 #[test]

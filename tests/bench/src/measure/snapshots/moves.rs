@@ -53,7 +53,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let mut pauses_ms = Vec::new();
         for _ in 0..options.rounds {
             let moved = move_with_probe(&system, &names[index]);
-            let (pause_ms, impact) = ClientImpact::measure(&system, rate, &impacts, moved).await?;
+            let (pause_ms, impact) = ClientImpact::measure(&system, rate, &impacts, SETTLE, moved).await?;
             pauses_ms.push(pause_ms);
             impacts.push(impact);
         }

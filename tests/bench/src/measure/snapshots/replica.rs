@@ -44,7 +44,11 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let work = format!("replica from {source}");
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
-            rounds.push(ClientImpact::measure(&system, rate, &rounds, moved()).await?.1);
+            rounds.push(
+                ClientImpact::measure(&system, rate, &rounds, Duration::ZERO, moved())
+                    .await?
+                    .1,
+            );
         }
         rows.extend(ClientImpact::rows(&rounds, &work, rate));
         let start = Instant::now();
