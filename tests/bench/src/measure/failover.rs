@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
@@ -17,10 +17,9 @@ use crate::kv::Connection;
 use crate::load::{VALUE_BYTES, connect};
 use crate::process::{self, Signal};
 use crate::report::{Row, Section, Target, row};
-use crate::system::{Kind, System};
+use crate::system::{DEFAULT_CLUSTER, System};
 use crate::{Options, disk, profile, progress};
 
-const PARTITIONS: u32 = 16;
 const NAMESPACES: usize = 48;
 const CONNECTIONS: usize = 8;
 /// Delay between a writer's response and its next request.
@@ -79,13 +78,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let mut gaps = Gaps::default();
         for trial in 1..=TRIALS {
             progress(format!("failover: {event:?}, trial {trial} of {TRIALS}"));
-            let system = System::start(
-                options,
-                Kind::Holdfast {
-                    partitions: PARTITIONS,
-                },
-            )
-            .await?;
+            let system = System::start(options, DEFAULT_CLUSTER).await?;
             let disk = DiskMonitor::watch(&options.data_dir)?;
             let trial = one_trial(options, &system, event).await?;
             collect_gaps(&trial, &disk.finish()?, &mut gaps)?;
@@ -95,7 +88,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         rows.extend(disk_rows(event, &gaps));
     }
     let note = format!(
-        "{NAMESPACES} writers, one per namespace, write to {PARTITIONS} partitions through the two \
+        "{NAMESPACES} writers, one per namespace, write to a default cluster through the two \
          surviving nodes, with {TRIALS} trials per event. Each figure is based on a writer's longest gap \
          between two responses around the event, including its own 5 ms delay. SIGSTOP leaves the node's \
          connections open but unresponsive. A disk stall is a concurrent one-block write and sync that \
@@ -221,6 +214,7 @@ fn collect_gaps(trial: &Trial, stalls: &[DiskStall], gaps: &mut Gaps) -> anyhow:
         }
         gaps.failed += observed.failed.iter().filter(|at| **at >= from).count();
     }
+    ensure!(!led_ms.is_empty(), "the target node led no namespace");
     let disk_ms = stalls.iter().map(|stalls| ms(stalls.to - stalls.from));
     let disk_ms = disk_ms.fold(0.0, f64::max);
     progress(format!(
