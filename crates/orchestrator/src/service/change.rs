@@ -10,11 +10,11 @@ use proto::v1;
 use proto::v1::changes_server::Changes;
 use service_machine::change::{ChangePlan, ControlPlan, PLANS, PlanControl, PlanKind, PlanState};
 use service_machine::guard::{Verdict, action};
-use service_machine::{Change, ReasonKind, ServiceRecords};
+use service_machine::{Change, ReasonKind, ServiceRecords, instance_name};
 use tonic::{Request, Response};
 use types::limits::SERVICE_INSTANCES;
 
-use super::{Service, apply, namespace_or_default, refused, view};
+use super::{Service, apply, namespace_or_default, refused, view, volume};
 use crate::reconciler::wire::transcode;
 use crate::service_name;
 
@@ -247,6 +247,13 @@ impl Changes for Service {
         let records = view::read_records(&self.core, &space).await?;
         let (proposal, verdict) = service.proposal(request, &space, &records).await?;
         let denial_remedy = view::remedy_for(&space, ReasonKind::Permit);
+        let only_copy_remedy = view::remedy_for(&space, ReasonKind::OnlyCopy);
+        let only_copy = match &proposal {
+            Proposal::Drain(hosts) if !service.force => {
+                volume::only_copies(&records, hosts).next().map(instance_name)
+            }
+            _ => None,
+        };
         let derived = self.derive(move || {
             let (plan, dag) = planner::change::preview(&records, proposal);
             describe(&space, &plan, dag)
@@ -261,6 +268,10 @@ impl Changes for Service {
         if verdict.denial.is_some() {
             plan.set_reason_kind(v1::ReasonKind::Permit);
             plan.remedy = denial_remedy;
+        } else if let Some(instance) = only_copy {
+            plan.reason = format!("{instance} has the only copy of its data, so the drain needs --force");
+            plan.set_reason_kind(v1::ReasonKind::OnlyCopy);
+            plan.remedy = only_copy_remedy;
         }
         Ok(Response::new(plan))
     }

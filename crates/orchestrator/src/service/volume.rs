@@ -13,6 +13,19 @@ use tonic::Request;
 use super::{Service, refused, view};
 use crate::service_name;
 
+/// The instances on these hosts that have the only copy of their data.
+pub(super) fn only_copies<'a>(
+    records: &'a ServiceRecords,
+    hosts: &'a [u64],
+) -> impl Iterator<Item = &'a Instance> {
+    records.instances.iter().filter(|instance| {
+        let spec = records.part(records.service.version, &instance.component);
+        hosts.contains(&instance.host)
+            && instance.holds_ordinal()
+            && spec.is_some_and(|spec| instance.has_only_copy(spec, &records.instances))
+    })
+}
+
 #[tonic::async_trait]
 impl Volumes for Service {
     async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListVolumesResponse> {
@@ -144,16 +157,7 @@ impl Service {
         hosts: &[u64],
     ) -> Result<Vec<(KeySpace, Instance)>, ServerError> {
         let select = |space: &KeySpace, records: &ServiceRecords| {
-            let is_abandoned = |instance: &&Instance| {
-                let spec = records.part(records.service.version, &instance.component);
-                hosts.contains(&instance.host)
-                    && instance.holds_ordinal()
-                    && spec.is_some_and(|spec| instance.has_only_copy(spec, &records.instances))
-            };
-            records
-                .instances
-                .iter()
-                .filter(is_abandoned)
+            only_copies(records, hosts)
                 .map(|instance| (space.clone(), instance.clone()))
                 .collect()
         };

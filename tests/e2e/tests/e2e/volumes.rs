@@ -170,6 +170,7 @@ async fn abandoning_the_only_copy_needs_force() -> Result<()> {
     ] {
         cli.check(line, 1, &["--force"])?;
     }
+    cli.check("change plan db --drain-host host-a", 0, &["only copy", "--force"])?;
     let surge = "volume = {}\nupdate.max_surge = 1\nenvironment.A = 'b'";
     fixture.apply(surge, "", 1, &["--force"])?;
     fixture.apply("", "", 1, &["--force"])?;
