@@ -271,7 +271,8 @@ impl Inspection<'_> {
         let at_ms = since_ms.saturating_add(bake_ms);
         if at_ms > self.snapshot.now_ms {
             self.wake(at_ms);
-            self.gates.baking = Some(format!("{name} has to stay healthy for {bake_ms} ms"));
+            let bake_s = bake_ms as f64 / 1000.0;
+            self.gates.baking = Some(format!("{name} has to stay healthy for {bake_s} s"));
             return false;
         }
         self.has_good_traffic(since_ms)

@@ -58,7 +58,7 @@ impl Obstacle<'_> {
             }
             Obstacle::Driver(name) => format!("no suitable host has the driver {name:?}"),
             Obstacle::AntiAffinity(label) => {
-                format!("anti-affinity: no suitable host is in a {label} without another instance")
+                format!("anti-affinity: every suitable {label} already has an instance")
             }
             Obstacle::Devices(kind) => format!("no suitable host has enough free devices of kind {kind:?}"),
             Obstacle::Port(port) => format!("port {port} is in use on every suitable host"),

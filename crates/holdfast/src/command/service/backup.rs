@@ -75,7 +75,7 @@ Examples:
     /// Create a new service from a backup, or as of a time
     #[command(after_help = "\
 Examples:
-  holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --port-offset 100 --wait
+  holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --port-offset 1000 --wait
   holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --file cache.toml
   holdfast service backup restore db --time 2026-03-01T12:29:59 --name copy --no-listeners --wait
 
