@@ -189,7 +189,7 @@ test-chaos-secure: CHAOS := --secure --workload all --nodes 3 --time 2m --gap 50
 	--nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe
 test-chaos-entities: CHAOS := --secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10 \
 	--nemesis cut,kill,pause,member-cut,member-kill,member-pause,member-restart
-test-chaos-archive: CHAOS := --workload archive,moves --nodes 3 --partitions 2 --time 1m --rate 20 \
+test-chaos-archive: CHAOS := --workload archive,balancer,moves --nodes 3 --partitions 2 --time 1m --rate 20 \
 	--nemesis cut,kill,pause,power,repository
 test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 test-chaos-secure: ## run all workloads under mixed faults for two minutes with TLS and authorization (skipped likewise)
@@ -207,7 +207,7 @@ test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: deps
 
 test-sim-archive: deps ## simulate moves and restores to random times under faults, with two seeds
 	$(CARGO) build --locked --workspace --bin sim
-	$(DEV)/sim --seeds 2..4 --jobs $(JOBS) --workloads archive,moves --faults kill,cut,repository,speed
+	$(DEV)/sim --seeds 2..4 --jobs $(JOBS) --workloads archive,balancer,moves --faults kill,cut,repository,speed
 
 sim: deps ## simulate clusters under faults: SEEDS=0..200 JOBS=2
 	$(CARGO) build --profile sim --locked --workspace --bin sim

@@ -48,9 +48,10 @@ for name in "${names[@]}"; do
     case $name in
         erased-by-omission | fence-ignored) workloads=(--workloads services) ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
-        lease-*) tiers=("") workloads=(--workloads lease,moves) ;;
+        lease-* | slot-clock-jumps) tiers=("") workloads=(--workloads lease,moves) ;;
+        ownership-unchecked) tiers=("") workloads=(--workloads moves,set,register) ;;
         archive-gap-hidden) tiers=("") workloads=(--workloads archive --faults repository) ;;
-        time-not-carried) tiers=("") workloads=(--workloads archive --faults speed) ;;
+        time-not-carried) tiers=("") workloads=(--workloads archive --faults delay) ;;
         membership-spin) tiers=("") workloads=(--workloads moves) ;;
         entity-*) tiers=("") workloads=(--workloads entities) ;;
         restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;

@@ -6,6 +6,7 @@ use std::process::ExitStatus;
 
 use anyhow::{Context, Result};
 use testkit::launch::{self, Process, Serve, Signal};
+use workload::balancer;
 
 use crate::clock::WallClock;
 use crate::crash_window::CrashWindow;
@@ -174,7 +175,13 @@ impl Controller {
             ("LOG_FORMAT", "json".to_owned()),
             ("LOG_LEVEL", "info,openraft=warn,node::request=debug".to_owned()),
         ];
-        for (name, value) in settings {
+        let thresholds = [
+            ("BALANCER_SPLIT_BYTES", balancer::SPLIT_BYTES.to_string()),
+            ("BALANCER_SPLIT_AFTER_MS", balancer::SPLIT_AFTER_MS.to_string()),
+            ("BALANCER_MERGE_AFTER_MS", balancer::MERGE_AFTER_MS.to_string()),
+        ];
+        let thresholds = thresholds.into_iter().filter(|_| self.shape.balancer);
+        for (name, value) in settings.into_iter().chain(thresholds) {
             command.env(format!("HOLDFAST_{name}"), value);
         }
         command.envs(self.clock.env_vars()).envs(self.variables.clone());

@@ -79,6 +79,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let shape = ClusterShape {
         secure: options.secure,
         archive: workloads.iter().any(|name| name == workload::archive::NAME),
+        balancer: workloads.iter().any(|name| name == workload::balancer::NAME),
         members: if has_members { entities::MEMBERS } else { 0 },
         ..ClusterShape::from_seed(&options.ground, seed)
     };

@@ -24,6 +24,8 @@ pub struct ClusterShape {
     pub secure: bool,
     /// Whether the logs are archived.
     pub archive: bool,
+    /// Whether the balancer has the low thresholds of the `balancer` workload.
+    pub balancer: bool,
     /// Number of hosts for members of the `entities` workload.
     pub members: usize,
 }
@@ -38,6 +40,7 @@ impl ClusterShape {
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             secure: false,
             archive: false,
+            balancer: false,
             members: 0,
         }
         .with_overrides(common)
@@ -57,6 +60,7 @@ impl ClusterShape {
             fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
             secure: false,
             archive: false,
+            balancer: false,
             members: 0,
         }
         .with_overrides(common)
@@ -83,6 +87,7 @@ impl fmt::Display for ClusterShape {
             fetch_bytes_min,
             secure,
             archive: _,
+            balancer: _,
             members: _,
         } = self;
         let secure = if *secure {

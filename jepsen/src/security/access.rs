@@ -69,7 +69,7 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
             rule("read apply", "services", workload),
             rule("write attach operate", "entities", workload),
         ],
-        "moves" => vec![rule("read write", "cluster", "")],
+        "balancer" | "moves" => vec![rule("read write", "cluster", "")],
         "services" => vec![rule("read apply operate delete", "services", workload)],
         "groups" => vec![
             rule("read apply operate", "services", workload),

@@ -15,6 +15,8 @@ use storage::memory::MemoryDisk;
 use tokio::sync::Notify;
 use types::NodeId;
 use types::injected_bug::{self, InjectedBug};
+use workload::balancer;
+use workload::random::RandomStream;
 
 use crate::clock::{ClockSkew, SimClock};
 use crate::net::{Links, SimNet};
@@ -30,6 +32,8 @@ const HTTP_PORT: u16 = 2381;
 pub const REPOSITORY: &str = "s3://simulated";
 /// The number of snapshot sets to retain. It is small, so that sets are pruned within a run.
 const SETS_KEPT: usize = 3;
+/// How far a wall clock is ahead at most in a run with the archive, whose cuts must not rely on equal clocks.
+const MAX_WALL_OFFSET_MS: u64 = 5000;
 
 /// How a controller process exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,13 +102,21 @@ impl Controller {
             config.snapshots.keep_last = SETS_KEPT;
             config.snapshots.fetch_bytes_min = 0;
         }
+        let skew = Arc::<ClockSkew>::default();
         if plan.has_archive() {
+            let offset_ms = RandomStream::named(plan.seed, &name).below(MAX_WALL_OFFSET_MS);
+            skew.wall_offset_ms.store(offset_ms as i64, Ordering::Relaxed);
             config.snapshots.archive = true;
             config.snapshots.archive_interval_ms = 500;
             // With a short log, a short outage of the repository then leaves a gap.
             if plan.seed.is_multiple_of(2) {
                 config.snapshots.archive_backlog_bytes = 2000;
             }
+        }
+        if plan.workloads.iter().any(|name| name == balancer::NAME) {
+            config.balancer.split_bytes = balancer::SPLIT_BYTES;
+            config.balancer.split_after_ms = balancer::SPLIT_AFTER_MS;
+            config.balancer.merge_after_ms = balancer::MERGE_AFTER_MS;
         }
         if id > 1 {
             config.node.id = Some(id);
@@ -118,7 +130,7 @@ impl Controller {
             id: AtomicU64::new(id),
             name,
             disk,
-            skew: Arc::default(),
+            skew,
             sync_delay: Mutex::new(plan.sync_delay.clone()),
             repository_link,
             links: links.clone(),
@@ -272,7 +284,7 @@ impl Controller {
 
     /// Simulates the disk: syncs pending writes after a random delay.
     async fn sync_disk(self: Arc<Self>, boot: u64) {
-        let mut rng = workload::random::RandomStream::new(self.seed ^ (boot << 40));
+        let mut rng = RandomStream::new(self.seed ^ (boot << 40));
         let sync_needed = Arc::new(Notify::new());
         let notifier = sync_needed.clone();
         self.disk.on_waiting(move || notifier.notify_one());

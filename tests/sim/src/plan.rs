@@ -204,7 +204,7 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 const INDEPENDENT_WORKLOADS: &[&str] = &["entities", "groups", "services", "sites", "snapshots", "unique"];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
-/// heavily loaded ones. `archive` and `outages` are left out.
+/// heavily loaded ones. Those that run only on request are left out.
 fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
     let first = workload::NAMES
         .iter()

@@ -8,6 +8,7 @@
 pub mod append;
 pub mod archive;
 pub mod artifacts;
+pub mod balancer;
 pub mod bank;
 pub mod client;
 pub mod compact;
@@ -45,7 +46,7 @@ pub use client::{Client, ClientContext};
 use record::DynRecorder;
 
 /// The workloads that add hosts, settings or kinds of fault. With real processes, they run only if they are named.
-pub const ON_REQUEST: &[&str] = &[archive::NAME, entities::NAME, outages::NAME];
+pub const ON_REQUEST: &[&str] = &[archive::NAME, balancer::NAME, entities::NAME, outages::NAME];
 
 /// A violation, or an inconclusive check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,6 +152,7 @@ macro_rules! workloads {
 workloads! {
     append::Append,
     archive::Archive,
+    balancer::Balancer,
     bank::Bank,
     compact::Compaction,
     counter::Counter,
