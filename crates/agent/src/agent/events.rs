@@ -200,6 +200,7 @@ impl Agent {
                 if instance.driver.is_empty() && observed.is_some() {
                     // An earlier agent started this instance, and its records were lost.
                     instance.driver = driver.to_owned();
+                    instance.ports = self.store.exec_ports(key);
                     self.unsaved.insert(*space);
                 }
                 if instance.driver == driver {

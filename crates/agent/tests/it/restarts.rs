@@ -1,12 +1,16 @@
 //! Tests that instances keep running across agent and controller restarts.
 
 use std::fs;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
 
+use agent::{Drivers, RemoteDriver};
+use env::Env;
 use proto::v1::HostForget;
 use proto::v1::ProcessState::{ProcessEnded, ProcessRunning};
 use proto::v1::to_host::What;
 
-use crate::host::{SPACE, TestHost, assignments, is_alive, order};
+use crate::host::{SPACE, TestHost, WAIT, assignments, is_alive, order};
 
 /// Appends its pid to a file at each start.
 const SCRIPT: &str = "echo $$ >> starts; exec sleep 60";
@@ -35,6 +39,37 @@ async fn restarted_agent_adopts_running_instances() {
     host.wait(1, (1, ProcessEnded, false)).await;
     host.assign(2, vec![order(1, 2, SCRIPT)]);
     host.wait(1, (2, ProcessRunning, true)).await;
+    host.assign(3, vec![]);
+    host.wait_empty().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_without_a_record_keeps_its_ports_if_its_assignment_precedes_the_first_poll() {
+    let mut host = TestHost::start().await;
+    host.assign(1, vec![order(1, 1, SCRIPT)]);
+    let before = host.wait(1, (1, ProcessRunning, true)).await;
+    assert!(before.addresses.contains_key("http"));
+    host.stop_agent().await;
+    let record = host.config.data_dir.join(format!("services/{SPACE}"));
+    fs::remove_file(&record).expect("removed");
+
+    // This agent stores the assignment while its first poll waits for a response.
+    let socket = host.config.data_dir.join("silent.sock");
+    let _listener = UnixListener::bind(&socket).expect("bound");
+    let silent = RemoteDriver::new(&format!("unix:{}", socket.display())).expect("a valid address");
+    let mut drivers = Drivers::new();
+    drivers.insert("exec".to_owned(), Arc::new(silent));
+    host.controller.restart().await;
+    host.assign(2, vec![order(1, 1, SCRIPT)]);
+    let stored = WAIT.until_ok("the assignment is stored", async || {
+        fs::metadata(&record).map(drop)
+    });
+    let ended = agent::run_with(host.config.clone(), Env::production(), drivers, stored).await;
+    ended.expect("it exits without an error");
+
+    host.start_agent();
+    let after = host.wait(1, (1, ProcessRunning, true)).await;
+    assert_eq!(after.addresses, before.addresses);
     host.assign(3, vec![]);
     host.wait_empty().await;
 }
