@@ -64,7 +64,7 @@ impl Workload for Balancer {
 }
 
 impl Checker for Balancer {
-    /// Whether the balancer is to be on.
+    /// True turns the balancer on, and false turns it off.
     type Request = bool;
     type Response = ();
     type Metadata = ();
