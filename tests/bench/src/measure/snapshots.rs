@@ -115,13 +115,13 @@ impl ClientImpact {
     /// The order alternates to cancel ordering bias. After an odd number of `earlier` rounds the baseline
     /// goes first, and lasts as long as the previous round's work.
     ///
-    /// The cluster is idle for `cleanup` after the work, so that what that leaves to do delays no baseline.
+    /// `cleanup` runs without load after the work, so that what that leaves to do delays no baseline.
     async fn measure<T>(
         system: &System,
         rate: f64,
         earlier: &[ClientImpact],
-        cleanup: Duration,
         work: impl Future<Output = anyhow::Result<T>>,
+        cleanup: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<(T, ClientImpact)> {
         let machine = MachineTime::now()?;
         let without = async |length| {
@@ -140,7 +140,7 @@ impl ClientImpact {
         };
         let (output, during) = load::run_steady_puts(&system.endpoints, rate, timed).await?;
         let (output, elapsed) = output?;
-        sleep(cleanup).await;
+        cleanup.await?;
         let baseline = match before {
             Some(baseline) => baseline,
             None => without(elapsed).await?,

@@ -22,8 +22,10 @@ const SMALL_MB: u64 = 10;
 const PROBE_DELAY: Duration = Duration::from_millis(5);
 /// How long the probe continues after a move, while the nodes learn of it.
 const AFTER_MOVE: Duration = Duration::from_secs(1);
-/// Delay after a bulk load or a move, to let its background disk activity finish.
-const SETTLE: Duration = Duration::from_secs(10);
+/// The cluster is idle if it commits at most [`IDLE_ENTRIES`] in this time.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// Allows for ticks of the partitions' clocks. A removal commits many entries per second.
+const IDLE_ENTRIES: u64 = 10;
 /// Allowed extra memory as a percentage of the extra size, as for snapshots.
 const MAX_GROWTH_PERCENT: f64 = 5.0;
 
@@ -45,6 +47,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         write_keys(&system, &[namespace], of_size(size_mb)).await?;
     }
     let mut rows = memory_rows(options, &system, &names, sizes_mb).await?;
+    wait_for_removal(&system).await?;
     let rate = half_peak(&system).await?;
     for index in [0, 2] {
         let work = format!("move of {} MB", sizes_mb[index]);
@@ -53,7 +56,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let mut pauses_ms = Vec::new();
         for _ in 0..options.rounds {
             let moved = move_with_probe(&system, &names[index]);
-            let (pause_ms, impact) = ClientImpact::measure(&system, rate, &impacts, SETTLE, moved).await?;
+            let cleanup = wait_for_removal(&system);
+            let (pause_ms, impact) = ClientImpact::measure(&system, rate, &impacts, moved, cleanup).await?;
             pauses_ms.push(pause_ms);
             impacts.push(impact);
         }
@@ -103,6 +107,22 @@ async fn perform(system: &System, operation: Move) -> anyhow::Result<v1::SlotMov
                 found.error
             );
             return Ok(found);
+        }
+    }
+}
+
+/// Waits until the source of a move has removed its records, which takes longer the more there are.
+async fn wait_for_removal(system: &System) -> anyhow::Result<()> {
+    let committed = async || {
+        let all = partitions(&system.endpoints[0]).await?;
+        anyhow::Ok(all.iter().map(|partition| partition.committed).sum::<u64>())
+    };
+    loop {
+        let before = committed().await?;
+        sleep(IDLE_PERIOD).await;
+        // The sum falls when a partition is retired.
+        if committed().await?.abs_diff(before) <= IDLE_ENTRIES {
+            return Ok(());
         }
     }
 }
@@ -161,7 +181,7 @@ async fn memory_rows(
     let mut peaks = sizes_mb.map(|_| Vec::new());
     for _ in 0..options.rounds {
         for (name, peaks) in names.iter().zip(&mut peaks) {
-            sleep(SETTLE).await;
+            wait_for_removal(system).await?;
             system.pids.iter().try_for_each(|pid| process::reset_peak(*pid))?;
             let before: anyhow::Result<Vec<_>> = system
                 .pids

@@ -44,11 +44,9 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let work = format!("replica from {source}");
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
-            rounds.push(
-                ClientImpact::measure(&system, rate, &rounds, Duration::ZERO, moved())
-                    .await?
-                    .1,
-            );
+            let (_, impact) =
+                ClientImpact::measure(&system, rate, &rounds, moved(), async { Ok(()) }).await?;
+            rounds.push(impact);
         }
         rows.extend(ClientImpact::rows(&rounds, &work, rate));
         let start = Instant::now();

@@ -77,14 +77,9 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         std::fs::remove_dir_all(&repository).context("remove snapshots")?;
         system.restart(options, &setup).await?;
         sleep(SETTLE).await;
-        let (full, impact) = ClientImpact::measure(
-            &system,
-            rate,
-            &rounds,
-            Duration::ZERO,
-            take_snapshot(&system, &[]),
-        )
-        .await?;
+        let snapshot = take_snapshot(&system, &[]);
+        let (full, impact) =
+            ClientImpact::measure(&system, rate, &rounds, snapshot, async { Ok(()) }).await?;
         rounds.push(impact);
         sent.push(megabytes(full.sent_bytes));
     }
