@@ -118,8 +118,11 @@ test-scripts: deps-test ## check that skipped tests are listed, and that CI reje
 	PYTHONPATH=tests/compat python3 -m unittest discover -s scripts/tests
 
 test-rust: deps-test ## run the unit, end-to-end and documentation tests
-	scripts/test-rust.sh
+	scripts/test-rust.sh short
 	$(CARGO) test --locked --workspace --doc
+
+test-long: deps-test ## run the Rust tests that need minutes of CPU time: crash points, regression seeds and the largest checker tests
+	scripts/test-rust.sh long
 
 test-compat: deps-test ## check that the data, names and client programs of the releases still work
 	@scripts/install-deps.sh redis
@@ -130,7 +133,7 @@ test-manual: deps-test dev ## run the commands of the README's tour and of the g
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
-	@scripts/list-skips.sh $(MAKE) --no-print-directory test-rustdoc demo-elastic test-operations test-upgrade test-install test-systemd test-etcd-programs \
+	@scripts/list-skips.sh $(MAKE) --no-print-directory test-long test-rustdoc demo-elastic test-operations test-upgrade test-install test-systemd test-etcd-programs \
 	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities test-chaos-archive test-sim-archive
 
 test-rustdoc: deps ## build the documentation of all crates, and fail on a warning

@@ -14,7 +14,7 @@ cargo=scripts/cargo.sh profile=${1:-default}
 $cargo build --locked --workspace --lib --bins --examples
 if ! $cargo nextest --version >/dev/null 2>&1; then
     echo "test-rust: running one crate at a time; this is much faster after: cargo install --locked cargo-nextest"
-    [ "$profile" = default ] || exec $cargo test --locked --workspace --no-fail-fast --lib
+    [ "$profile" != quick ] || exec $cargo test --locked --workspace --no-fail-fast --lib
     exec $cargo test --locked --workspace --no-fail-fast
 fi
 
