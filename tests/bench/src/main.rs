@@ -112,7 +112,7 @@ pub struct Options {
     /// Run only these parts, in this order. The default is the headline parts.
     #[arg(long, value_enum, value_delimiter = ',', default_values = HEADLINE_PARTS)]
     only: Vec<Part>,
-    /// Run all parts, which takes about two hours.
+    /// Run all parts, which takes three hours or more.
     #[arg(long, conflicts_with = "only")]
     all: bool,
     /// Measure nothing, and update the page from the stored results. Use this after adding a row to it.
