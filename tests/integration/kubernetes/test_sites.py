@@ -362,6 +362,21 @@ class SitesTest(unittest.TestCase):
         self.uncordon()
         until("the rollout has continued", lambda: not others & self.starts("west", "plain"))
 
+    def test_drain_of_the_agents_node_switches_over_first(self) -> None:
+        self.move_primary("west")
+        self.pod(self.west, "primary")
+        # The cluster has one node, so the agent cannot return. The webhook would have a replica elsewhere.
+        selector = "--pod-selector=app.kubernetes.io/component!=webhook"
+        result = self.decided(self.west, "drain", "west-1", *DRAIN, selector, "--timeout=4s")
+        self.assertIn("rule primary", result.stderr)
+        until(
+            "the agent has stopped",
+            lambda: self.west.get(OWN, "pod", "holdfast-agent-0")["status"]["phase"] == "Pending",
+        )
+        for shard in SHARDS:
+            self.assertNotEqual(self.service.primary(shard).host, "west")
+            await_writes(self.loads[shard])
+
     def test_cut_off_cluster_keeps_its_instances(self) -> None:
         self.move_primary("west")
         old, pods, starts = self.service.primary(), self.pods(self.west), self.starts(*SITES)

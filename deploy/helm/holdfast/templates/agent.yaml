@@ -33,6 +33,8 @@ spec:
             - {{ quote . }}
             {{- end }}
           env: {{- include "holdfast.clientEnv" . | nindent 12 }}
+          # A drain evicts this Pod at the same time as it starts the switchovers of its node's primaries, which need the agent.
+          lifecycle: { preStop: { sleep: { seconds: 20 } } }
           ports: [{ name: http, containerPort: 2381 }]
           volumeMounts:
             - { name: data, mountPath: /data }
