@@ -253,7 +253,7 @@ recovery: ## measure how long requests pause after each kind of fault: ROUNDS=20
 	status=0; for load in "--partitions 1" "--partitions 64" "--partitions 64 --probers 64 --every 20"; do \
 	jepsen/run recovery $$load --rounds $(ROUNDS) || status=$$?; done; exit $$status
 
-bench: build deps-test ## measure the headline figures (about 45 minutes; ONLY=snapshots,idle,... or ALL=1 for others) and write docs/benchmarks.md
+bench: build deps-test ## measure the headline figures (45 to 55 minutes; ONLY=snapshots,idle,... or ALL=1 for others) and write docs/benchmarks.md
 	@scripts/install-deps.sh bench chaos recipes
 	$(CARGO) build --profile dist --locked --workspace --bin bench
 	PATH="$$PATH:$(TOOLS)" $(CARGO_TARGET_DIR)/dist/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs \
