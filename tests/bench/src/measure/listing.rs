@@ -45,7 +45,8 @@ const PROFILE_LENGTH: Duration = Duration::from_secs(3);
 /// A store with its API server, which is killed first on drop.
 struct Subject {
     _api_server: Child,
-    api: Api,
+    api_address: String,
+    tls: Tls,
     store: Connection,
     system: System,
 }
@@ -165,7 +166,8 @@ impl Subject {
         created.try_for_each(async |_| Ok(())).await?;
         Ok(Subject {
             _api_server: api_server,
-            api,
+            api_address: address.to_string(),
+            tls,
             store: Connection::open(&system.endpoints[0]).await?,
             system,
         })
@@ -181,13 +183,15 @@ impl Subject {
     }
 
     async fn cpu_ms_per_listing(&mut self, writes: bool, listings: u32) -> anyhow::Result<f64> {
+        // The API server closes a connection after 90 idle seconds, which can pass while other stores are used.
+        let api = Api::connect(self.api_address.clone(), &self.tls).await?;
         let before = self.system.cpu_seconds()?;
         for _ in 0..listings {
             let mut listed = 0;
             let mut next = String::new();
             loop {
                 let path = format!("{CONFIG_MAPS}?limit={PAGE_OBJECTS}&continue={next}");
-                let page = self.api.request(Method::GET, &path, String::new()).await?;
+                let page = api.request(Method::GET, &path, String::new()).await?;
                 let page: Page = serde_json::from_slice(&page).context("parse a page")?;
                 listed += page.items.len();
                 next = page.metadata.next;
