@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::{NAMESPACE, PARTITIONS, apply, delete_service, holdfast, start_agents, wait_ready};
 use crate::measure::median;
+use crate::process::{self, Signal};
 use crate::report::{Section, Target, row};
 use crate::system::{Kind, System};
 use crate::{Options, ports, progress};
@@ -37,6 +38,18 @@ struct WrkResult {
     p99_ms: f64,
 }
 
+/// The master process of nginx, which is stopped on drop.
+struct Nginx(Child);
+
+impl Drop for Nginx {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0.id() {
+            // After SIGKILL, its workers would keep running.
+            let _ = process::signal(pid, Signal::TERM);
+        }
+    }
+}
+
 /// Measures `holdfast lb`, nginx and a direct connection in alternation.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     progress("load balancer: start");
@@ -61,10 +74,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let data_dir = system.dir.join("lb");
     let mut balancer = holdfast(options, &system, "lb", &data_dir);
     balancer.args(["--service", &format!("{NAMESPACE}/web"), "--listen", &ours]);
-    let running = [
-        balancer.spawn().context("start holdfast lb")?,
-        start_nginx(&system.dir.join("nginx"), &theirs, &instances)?,
-    ];
+    let balancer = balancer.spawn().context("start holdfast lb")?;
+    let nginx = start_nginx(&system.dir.join("nginx"), &theirs, &instances)?;
     for (label, port) in ["holdfast lb", "nginx"].into_iter().zip(ports) {
         ports::wait_listening(label, port).await?;
     }
@@ -76,7 +87,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             results.push(load(address, options.load_length()).await?);
         }
     }
-    drop(running);
+    drop(balancer);
+    drop(nginx);
     delete_service(&client, &service).await?;
     drop(agents);
     system.stop().await?;
@@ -126,7 +138,7 @@ async fn addresses(client: &Client, service: &ServiceName) -> anyhow::Result<Vec
 }
 
 /// Starts nginx as a proxy with upstream keep-alive, configured as its documentation recommends.
-fn start_nginx(dir: &Path, listen: &str, instances: &[String]) -> anyhow::Result<Child> {
+fn start_nginx(dir: &Path, listen: &str, instances: &[String]) -> anyhow::Result<Nginx> {
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let servers: String = instances
         .iter()
@@ -147,8 +159,8 @@ fn start_nginx(dir: &Path, listen: &str, instances: &[String]) -> anyhow::Result
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
         .spawn()
+        .map(Nginx)
         .context("start nginx (make deps-test installs it)")
 }
 
@@ -196,7 +208,29 @@ fn milliseconds(text: &str) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
+    use testkit::Wait;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
     use super::*;
+
+    #[tokio::test]
+    async fn nginx_leaves_no_worker_behind() {
+        let dir = std::env::temp_dir().join(format!("bench-nginx-{}", std::process::id()));
+        let port = ports::free().await.unwrap();
+        let address = format!("127.0.0.1:{port}");
+        let nginx = start_nginx(&dir, &address, std::slice::from_ref(&address)).unwrap();
+        ports::wait_listening("nginx", port).await.unwrap();
+        // Only a worker responds. It rejects this request without proxying it.
+        let mut stream = TcpStream::connect(&address).await.unwrap();
+        stream.write_all(b"?\r\n").await.unwrap();
+        stream.read_u8().await.unwrap();
+
+        drop(nginx);
+        let is_closed = async || TcpStream::connect(&address).await.is_err();
+        Wait::DEFAULT.until("the port is closed", is_closed).await;
+        std::fs::remove_dir_all(dir).unwrap();
+    }
 
     #[test]
     fn parses_wrk_output() {
