@@ -29,9 +29,9 @@ pub struct Target {
 pub struct Admission {
     /// The result of the policies.
     pub verdict: Verdict,
-    /// Why the instance, as a primary, cannot be disrupted yet although the policies allow it.
-    pub waits_for_switchover: Option<String>,
-    /// Whether to request that switchover.
+    /// The denial of a disruption that has to wait although the policies allow it.
+    deferral: Option<Decision>,
+    /// Whether to request the switchover that it waits for.
     pub starts_switchover: bool,
     /// Whether to grant a permit.
     pub takes_permit: bool,
@@ -89,9 +89,10 @@ impl Target {
             other.id != self.instance.id && other.holds_ordinal() && other.intent() == InstanceIntent::Same
         });
         peers.clone().next()?;
+        let may_be_serving = self.instance.state() != InstanceState::Lost || self.instance.presumed_ready;
         match replication.phase() {
             RolePhase::Demoting | RolePhase::Promoting => Some(false),
-            RolePhase::Serving if self.instance.state() != InstanceState::Lost => {
+            RolePhase::Serving if may_be_serving => {
                 let has_candidate = peers.any(|other| other.role == REPLICA && !other.is_disrupted());
                 Some(has_candidate && group.switchover.is_none() && replication.retry_ms <= now_ms)
             }
@@ -107,19 +108,20 @@ fn has_switchover(spec: &Spec) -> bool {
     })
 }
 
+fn deferral(rule: &str, reason: &str, retry_after_ms: u64) -> Decision {
+    Decision {
+        rule: rule.to_owned(),
+        message: format!("{DENIED}: rule {rule}: {reason}"),
+        retryable: true,
+        retry_after_ms,
+        ..Decision::default()
+    }
+}
+
 impl Admission {
     /// The admission as the API reports it.
     pub fn decision(&self) -> Decision {
-        match &self.waits_for_switchover {
-            None => self.verdict.decision(),
-            Some(message) => Decision {
-                rule: "primary".to_owned(),
-                message: message.clone(),
-                retryable: true,
-                retry_after_ms: SWITCHOVER_MS,
-                ..Decision::default()
-            },
-        }
+        self.deferral.clone().unwrap_or_else(|| self.verdict.decision())
     }
 }
 
@@ -164,13 +166,25 @@ impl Gate {
             instance.state() == InstanceState::Lost && instance.intent() != InstanceIntent::Gone
         });
         let needs_permit = verdict.denial.is_none() && (counted.is_some() || may_return);
+        if let Some(Target { instance, .. }) = allowed
+            && self.is_in_maintenance(instance)
+            && instance.state().should_run()
+            && !is_permitted
+        {
+            let name = instance_name(instance);
+            let reason = format!("{name} is not stopped during maintenance; retry when it has ended");
+            return Admission {
+                verdict,
+                deferral: Some(deferral("maintenance", &reason, 0)),
+                ..Admission::default()
+            };
+        }
         let switchover = allowed.and_then(|target| target.needs_switchover(self.now_ms()));
         Admission {
-            waits_for_switchover: allowed.zip(switchover).map(|(target, _)| {
+            deferral: allowed.zip(switchover).map(|(target, _)| {
                 let name = instance_name(&target.instance);
-                format!(
-                    "{DENIED}: rule primary: {name} must hand over to a ready replica first; retry in 1 s"
-                )
+                let reason = format!("{name} must hand over to a ready replica first; retry in 1 s");
+                deferral("primary", &reason, SWITCHOVER_MS)
             }),
             starts_switchover: switchover == Some(true),
             takes_permit: needs_permit && switchover.is_none() && !is_permitted,

@@ -1,10 +1,13 @@
 //! The guard's evaluator. `apply`, the planner and the dry runs all decide with a [`Gate`].
 
+use std::collections::BTreeSet;
+
 use types::injected_bug::{self, InjectedBug};
 
 use super::rule::{Rule, Verdict, Violation, disruptions};
 use super::{GuardState, Initiator, Override, Tally, action, class};
 use crate::policy::{Budgets, GuardPolicy, Permit, Quantity, WindowLimit};
+use crate::workload::{Component, Election};
 use crate::{Desired, Instance, Service, ServiceRecords, Spec};
 
 /// The name of the implicit policy that enforces `Spec.plan.concurrency`. No cluster policy can have it.
@@ -20,6 +23,8 @@ pub struct Gate {
     /// Whether the service is neither paused, in a downtime window, nor being deleted.
     is_running: bool,
     is_autoscaled: bool,
+    /// The components that are in maintenance mode.
+    in_maintenance: BTreeSet<String>,
     now_ms: u64,
     wall_ms: u64,
     /// See [`Gate::with_margin`].
@@ -37,11 +42,17 @@ impl Gate {
     ) -> Gate {
         let state = state.cloned().unwrap_or_default();
         let (min, max) = spec.bounds(wall_ms);
+        let is_in_maintenance = |component: &&Component| {
+            let roles = component.spec.roles.as_ref();
+            service.maintenance && roles.is_some_and(|roles| roles.election() == Election::Holdfast)
+        };
+        let in_maintenance = spec.components.iter().filter(is_in_maintenance);
         Gate {
             policies: state.policies_with(spec),
             state,
             is_running: service.desired() == Desired::Running && !spec.in_downtime(wall_ms),
             is_autoscaled: service.scaled.is_none() && min < max,
+            in_maintenance: in_maintenance.map(|component| component.name.clone()).collect(),
             now_ms,
             wall_ms,
             margin_ms: 0,
@@ -72,6 +83,10 @@ impl Gate {
 
     pub(super) fn is_running(&self) -> bool {
         self.is_running
+    }
+
+    pub(super) fn is_in_maintenance(&self, instance: &Instance) -> bool {
+        self.in_maintenance.contains(&instance.component)
     }
 
     pub(super) fn now_ms(&self) -> u64 {
