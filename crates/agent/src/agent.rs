@@ -209,6 +209,8 @@ struct Agent {
     started_at: Instant,
     /// Since when the host has been shutting down.
     shutdown: Option<Instant>,
+    /// When the agent began to wait for a change of primary before its exit.
+    exit_requested: Option<Instant>,
     /// See [`Backends::exited`].
     exited: Arc<Notify>,
     /// Drivers with a poll in flight.
@@ -311,6 +313,7 @@ impl Agent {
             boot_id: table::boot_id(),
             started_at: Instant::now(),
             shutdown: None,
+            exit_requested: None,
             fetching: BTreeSet::new(),
             host_environment: HostEnvironment::new(&config),
             artifacts: Artifacts::new(config.download_stall_timeout, env.blocking),
@@ -351,10 +354,11 @@ impl Agent {
         let mut batch = Vec::new();
         let exited = self.exited.clone();
         tokio::pin!(stop);
-        while !self.has_shut_down() {
+        while !self.may_exit() {
             tokio::select! {
                 biased;
-                reason = &mut stop, if self.shutdown.is_none() => match reason {
+                reason = &mut stop, if self.shutdown.is_none() && self.exit_requested.is_none() => match reason {
+                    Stop::Agent if self.awaits_role_change() => self.exit_requested = Some(Instant::now()),
                     Stop::Agent => break,
                     Stop::Host => {
                         tracing::info!("the host is shutting down; stopping its instances");
@@ -371,8 +375,8 @@ impl Agent {
                 }
             }
         }
-        if self.shutdown.is_some() {
-            // The last reports let controllers replace a primary that could not hand over.
+        if self.shutdown.is_some() || self.exit_requested.is_some() {
+            // The last reports let controllers finish a change of primary, or replace one that could not hand over.
             sleep(self.config.poll_interval).await;
         }
         let in_flight = self.launches.acquire_many(HOST_LAUNCHES as u32);

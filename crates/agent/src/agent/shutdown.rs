@@ -1,4 +1,4 @@
-//! Stops the instances in order when the host shuts down.
+//! Stops the instances in order when the host shuts down, and decides when a stopping agent may exit.
 //!
 //! ```text
 //! report it -> primaries hand over -> connections drain -> dependents stop -> the rest stops
@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use proto::v1::RoleAction;
+
 use super::{Agent, InstanceKey};
 use crate::service::{Instance, Service};
 use crate::step::ObservedState;
@@ -17,6 +19,8 @@ use crate::step::ObservedState;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for an instance's connections to close.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a change of primary to finish when only the agent stops.
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns the port that an instance drains before a shutdown. A primary serves until it has handed over.
 pub(super) fn drain_port(service: &Service, instance: &Instance) -> Option<u32> {
@@ -58,8 +62,40 @@ impl Agent {
         !is_needed && !(has_controller && (is_handing_over || is_draining))
     }
 
+    /// Returns whether the agent is stopping, and has nothing left to wait for.
+    pub(super) fn may_exit(&self) -> bool {
+        match self.exit_requested {
+            Some(since) => since.elapsed() >= ROLE_CHANGE_TIMEOUT || !self.awaits_role_change(),
+            None => self.has_shut_down(),
+        }
+    }
+
+    /// Returns whether a change of primary needs this agent. Without it, the group would have none until it returns.
+    pub(super) fn awaits_role_change(&self) -> bool {
+        self.monitor.controllers_attached.get() > 0
+            && self.runtime.keys().any(|key| self.is_changing_role(*key))
+    }
+
+    fn is_changing_role(&self, key: InstanceKey) -> bool {
+        let assignment = self
+            .instance(key)
+            .and_then(|instance| instance.assignment.as_ref());
+        let assigned = assignment.and_then(|assignment| assignment.group.as_ref());
+        let Some((assigned, watchers)) = assigned.zip(self.runtime[&key].watchers.as_ref()) else {
+            return false;
+        };
+        match assigned.action() {
+            RoleAction::RoleObserve => false,
+            RoleAction::RoleWatch | RoleAction::RoleFence | RoleAction::RoleDemote => true,
+            RoleAction::RolePromote | RoleAction::RoleFollow => {
+                let probed = watchers.group.as_ref().and_then(|group| group.role.as_ref());
+                probed.is_none_or(|role| role.action != assigned.action || role.term != assigned.term)
+            }
+        }
+    }
+
     /// Returns whether the host is shutting down, and none of its instances runs any longer.
-    pub(super) fn has_shut_down(&self) -> bool {
+    fn has_shut_down(&self) -> bool {
         let runs = |(key, live): (&InstanceKey, &super::RuntimeState)| {
             let is_local = |instance: &Instance| !self.sandboxed.contains(&instance.driver);
             (live.is_busy || matches!(live.observed, ObservedState::Running(_)))

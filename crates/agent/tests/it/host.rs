@@ -112,6 +112,11 @@ impl TestHost {
         self.join_agent(agent.thread).await;
     }
 
+    /// Signals the agent to stop, without waiting for its exit.
+    pub fn request_stop(&mut self) {
+        self.agent.as_mut().expect("an agent is running").stop = oneshot::channel().0;
+    }
+
     /// Aborts the agent immediately, whatever it is doing.
     pub async fn kill_agent(&mut self) {
         let agent = self.agent.take().expect("an agent is running");

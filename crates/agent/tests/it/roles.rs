@@ -117,6 +117,19 @@ async fn restarted_agent_repeats_only_a_fence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stopping_agent_finishes_a_switchover() {
+    let mut host = TestHost::start().await;
+    let mut member = member();
+    establish(&host, &mut member, 1, RoleDemote).await;
+    host.request_stop();
+    establish(&host, &mut member, 1, RoleFollow).await;
+    host.stop_agent().await;
+    assert_eq!(host.read(1, "runs").await, "fence 1\nfollow 1\n");
+    host.start_agent();
+    host.delete_service().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn fence_is_reported_only_once_older_hooks_are_gone() {
     let mut host = TestHost::start().await;
     host.use_crashing_agent().await;

@@ -7,7 +7,7 @@ use machine::outcome::Empty;
 use service_machine::command::{Change, Restart};
 use service_machine::guard::{NO_PERMIT, action};
 use service_machine::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, SiteShare, WindowLimit};
-use service_machine::workload::{Component, hook};
+use service_machine::workload::{Component, PRIMARY, hook};
 use service_machine::{Desired, InstanceState, Phase, Spec};
 
 use super::random::for_each_seed;
@@ -247,6 +247,59 @@ fn eviction_of_a_primary_is_admitted_after_a_switchover() {
         2,
         "restarted although nothing deleted it"
     );
+}
+
+#[test]
+fn eviction_waits_for_the_end_of_maintenance() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [primary, replica, _] = world.members();
+    world.commit(Change::SetMaintenance(true));
+    for instance in [primary, replica] {
+        let decision = world.admit(instance);
+        assert_eq!(
+            (decision.allowed, decision.rule.as_str(), decision.retryable),
+            (false, "maintenance", true)
+        );
+    }
+    world.run_for(5000);
+    assert_eq!((world.primary(), permits(&world).len()), (primary, 0));
+    world.commit(Change::SetMaintenance(false));
+    world.until(|world| world.admit(primary).allowed);
+}
+
+/// Stops or resumes the exchange with every agent. The instances keep running.
+fn set_agent_delay(world: &mut World, delay_ms: u64) {
+    for host in world.hosts.values_mut() {
+        host.assignment_delay_ms = delay_ms;
+        host.report_delay_ms = delay_ms;
+    }
+}
+
+#[test]
+fn lost_primary_that_may_be_serving_is_not_evicted() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let primary = world.primary();
+    set_agent_delay(&mut world, CUT);
+    world.until(|world| world.instance(primary).state() == InstanceState::Lost);
+    assert_eq!(world.admit(primary).rule, "primary");
+    world.heal();
+    world.until(|world| world.admit(primary).allowed);
+    assert_ne!(world.group().replication.primary, primary);
+}
+
+#[test]
+fn no_switchover_begins_while_an_agent_is_silent() {
+    for outage_ms in [1000, 20_000] {
+        let mut world = World::running(&[database(3, 1, &[])]);
+        let primary = world.primary();
+        set_agent_delay(&mut world, CUT);
+        world.run_for(2000);
+        assert!(!world.admit(primary).allowed);
+        world.run_for(outage_ms);
+        assert_eq!(world.instance(primary).role, PRIMARY);
+        world.heal();
+        world.until(|world| world.admit(primary).allowed);
+    }
 }
 
 #[test]

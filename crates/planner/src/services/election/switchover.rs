@@ -54,12 +54,25 @@ pub(in crate::services) fn switchover_candidate(
         .map(|instance| instance.id)
 }
 
+/// Whether the agent of the primary or of the candidate has just fallen silent. A switchover withdraws the primary from
+/// clients at once and needs both agents to end, so it waits until that host is back or counts as unreachable.
+fn awaits_agent(context: &Context<'_>, draft: &Draft<'_>, candidate: u64) -> bool {
+    [draft.group.replication.primary, candidate]
+        .iter()
+        .filter_map(|id| context.input.hosts.get(&draft.instances.get(id)?.host))
+        .any(|host| host.silent_ms > 0 && !host.unreachable)
+}
+
+/// Begins a switchover, unless it has to wait for an agent.
 pub(in crate::services) fn begin_switchover(
     context: &Context<'_>,
     draft: &mut Draft<'_>,
     candidate: u64,
     reason: &str,
 ) {
+    if awaits_agent(context, draft, candidate) {
+        return;
+    }
     begin_term(context, draft, RolePhase::Demoting, reason);
     draft.group.replication.candidate = candidate;
 }
@@ -90,6 +103,7 @@ pub(super) fn take_switchover_request(context: &Context<'_>, draft: &mut Draft<'
         _ if elects_itself && !context.spec.hooks.contains_key(hook::SWITCHOVER) => {
             "the component has no `switchover` hook"
         }
+        Some(candidate) if awaits_agent(context, draft, candidate) => return,
         Some(candidate) => {
             draft.group.switchover = None;
             return begin_switchover(context, draft, candidate, "switchover requested by an operator");
