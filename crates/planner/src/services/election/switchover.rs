@@ -55,7 +55,7 @@ pub(in crate::services) fn switchover_candidate(
 }
 
 /// Whether the agent of the primary or of the candidate has just fallen silent. A switchover withdraws the primary from
-/// clients at once and needs both agents to end, so it waits until that host is back or counts as unreachable.
+/// clients at once and cannot finish without them, so it waits until the host is back or counts as unreachable.
 fn awaits_agent(context: &Context<'_>, draft: &Draft<'_>, candidate: u64) -> bool {
     [draft.group.replication.primary, candidate]
         .iter()
