@@ -8,7 +8,7 @@
 //! publisher                                        sweep
 //!   1  writes an intent: what it will reference      1  writes a condemned list: what it will delete
 //!   2  reads the condemned lists                     2  reads the intents
-//!   3  lists what exists and is not condemned        3  reads the manifests
+//!   3  finds the files that it can reuse             3  reads the manifests
 //!   4  uploads the rest under new names              4  deletes what neither references
 //!   5  creates its manifest, if absent               5  deletes its condemned list
 //!   6  deletes its intent
@@ -16,9 +16,9 @@
 //!
 //! Each side writes before it reads. Either the sweep's step 2 sees the intent, or the publisher's step 2
 //! sees the condemned list and uploads the file again. If the intent is already gone, the sweep's step 3 sees
-//! the manifest. If the condemned list is already gone, so is the file, which the publisher's step 3 notices.
-//! An intent may cover more than is eventually referenced, so a set's intent can be written before its
-//! snapshots are taken.
+//! the manifest. If the condemned list is already gone, the file has been deleted. The publisher's step 3 notices
+//! that even if a delayed request has brought the file back; see `upload/reuse.rs`. An intent may cover more than
+//! is eventually referenced, so a set's intent can be written before its snapshots are taken.
 //!
 //! A crashed publisher leaves its intent behind. Once that expires, a sweep revokes the attempt by creating a
 //! *tombstone* under the name of its manifest. Both use create-if-absent, so exactly one of them wins, and

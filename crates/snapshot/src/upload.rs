@@ -16,10 +16,9 @@ use types::injected_bug::{self, InjectedBug};
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
 use crate::export::{BlockingRunner, Exported, export};
-use crate::hash::{Hash, HashCache};
-use crate::intent::CondemnedObjects;
+use crate::hash::HashCache;
 use crate::manifest::{File, Intent, Manifest};
-use crate::names::{self, FileId, MarkerId, MarkerOwner, SnapshotId};
+use crate::names::{MarkerId, MarkerOwner, SnapshotId};
 use crate::permit::{Permit, QueuePosition};
 use crate::repository::Repository;
 use crate::scheduler::Scheduler;
@@ -27,8 +26,10 @@ use crate::stage::{Stage, timed};
 
 mod directory;
 mod multipart;
+mod reuse;
 mod send;
 
+use reuse::{Content, content};
 use send::FileUploader;
 
 /// Rounds of listing and uploading before the attempt concludes that something else is deleting its files.
@@ -217,15 +218,22 @@ impl Repository {
         let condemned = self
             .read_condemned(|owner| owner == MarkerOwner::Partition(partition))
             .await?;
+        let files = &mut uploaded.manifest.files;
+        let needed = large.iter().filter_map(|index| content(&files[*index])).collect();
+        let mut existing = self.list_files(partition).await?;
+        let reusable = self
+            .reusable_files(partition, &needed, &existing, &condemned)
+            .await?;
         for round in 0..MAX_UPLOAD_ROUNDS {
-            let existing = self.reusable_files(&uploaded.id, &condemned).await?;
-            let files = &mut uploaded.manifest.files;
+            let attempts: BTreeMap<Content, u64> = existing
+                .iter()
+                .filter(|(id, _)| id.attempt == sender.attempt || reusable.contains(id))
+                .map(|(id, size)| ((id.hash, *size), id.attempt))
+                .collect();
             let mut missing = Vec::new();
             for index in large {
                 let file = &mut files[*index];
-                let found = Hash::from_slice(file.object_hash())
-                    .and_then(|hash| existing.get(&(hash, file.object_offset(file.size_bytes))));
-                match found {
+                match content(file).and_then(|content| attempts.get(&content)) {
                     Some(attempt) => file.attempt = *attempt,
                     None => missing.push(file.clone()),
                 }
@@ -242,26 +250,11 @@ impl Repository {
             let sending: Vec<_> = missing.iter().map(|file| sender.send(file)).collect();
             let sending = stream::iter(sending).buffer_unordered(self.config.concurrency);
             sending.try_collect::<()>().await?;
+            existing = self.list_files(partition).await?;
         }
         let text = "uploaded files keep disappearing; check for another process that deletes them";
         let prefix = self.names.files(partition);
         Err(Error::new("upload to", prefix, Cause::Corrupt(text.into())))
-    }
-
-    /// Returns the reusable data files, as a map from hash and size to the uploading attempt. This attempt's
-    /// own files always qualify, because they are newer than the condemned lists it has read.
-    async fn reusable_files(
-        &self,
-        own: &SnapshotId,
-        condemned: &CondemnedObjects,
-    ) -> Result<BTreeMap<(Hash, u64), u64>, Error> {
-        let listed = self.list(&self.names.files(own.partition)).await?;
-        let existing = listed.iter().filter_map(|entry| {
-            let FileId { hash, attempt } = names::parse_id(&entry.path)?;
-            let is_reusable = attempt == own.attempt || !condemned.contains(entry.path.as_ref());
-            is_reusable.then_some(((hash, entry.size_bytes), attempt))
-        });
-        Ok(existing.collect())
     }
 }
 

@@ -313,6 +313,33 @@ async fn condemned_file_is_uploaded_again() {
     assert!(listed.iter().all(|object| object.location != path));
 }
 
+/// Duplicates of a file's upload request and of its delete request both arrive after the sweep has finished.
+#[tokio::test(start_paused = true)]
+async fn file_that_a_delayed_request_brought_back_is_uploaded_again() {
+    let world = World::memory().await;
+    let (repository, scheduler) = without_grace(&world);
+    let repository = repository.with_retention(Retention { last: 1, age_ms: 0 });
+    let take = async |index, file| {
+        let upload = upload(0, index, &[("1.sst", content(file))]);
+        let published = publish(&repository, &upload, &scheduler).await;
+        published.expect("published")
+    };
+    let file = take(1, 3).await.manifest.stored().next().expect("one file");
+    let path = repository.names.file(PartitionId(0), &file);
+    take(2, 4).await;
+    repository.sweep(&BTreeSet::new()).await.expect("swept");
+    assert_eq!(repository.sweep(&BTreeSet::new()).await.expect("swept").files, 1);
+
+    repository
+        .put("upload", &path, content(3))
+        .await
+        .expect("written");
+    let snapshot = take(3, 3).await;
+    repository.remove(&path).await.expect("removed");
+    assert_references_intact(&*world.inner).await;
+    assert_eq!(snapshot.reused_bytes, 0);
+}
+
 /// A truncated manifest could reference any file, so its partition is skipped, even if it has a tombstone's
 /// size.
 #[tokio::test(start_paused = true)]

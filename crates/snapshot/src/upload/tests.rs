@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::Config;
+use crate::names;
 use crate::testing::{
     CLUSTER, FaultyStore, World, assert_references_intact, download, env, publish, upload, verify,
 };
@@ -95,6 +96,26 @@ async fn snapshot_round_trips_and_reuses_files() {
         .map(|(name, content)| ((*name).to_owned(), content.to_vec()));
     assert_eq!(collected.0, expected.collect());
     assert_references_intact(&*world.inner).await;
+}
+
+/// Replicas have different files, so a replica's previous snapshot need not be the newest.
+#[tokio::test(start_paused = true)]
+async fn files_of_older_snapshots_and_failed_attempts_are_reused() {
+    let world = World::memory().await;
+    let repository = repository(&world).await;
+    let scheduler = Scheduler::new(&config(), 0);
+    let take = async |index, files: &[(&str, Bytes)]| {
+        let published = publish(&repository, &upload(7, index, files), &scheduler).await;
+        published.expect("published")
+    };
+    let files = [("1.sst", noise(1, 200)), ("2.sst", noise(2, 300))];
+    take(10, &files[..1]).await;
+    take(11, &[("9.sst", noise(9, 400))]).await;
+    let failed = take(12, &files[1..]).await;
+    let manifest = repository.names.manifest(&failed.id);
+    repository.remove(&manifest).await.expect("removed");
+    let retried = take(12, &files).await;
+    assert_eq!((retried.sent_bytes, retried.reused_bytes), (0, 500));
 }
 
 #[tokio::test(start_paused = true)]
