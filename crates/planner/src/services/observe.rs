@@ -406,14 +406,18 @@ fn handle_failure(
             .and_modify(|lost| lost.set_intent(InstanceIntent::Gone));
         return draft.transition(instance.id, InstanceState::Terminating, cause, text);
     }
-    count_failure(context, draft, instance.id);
+    // An admitted eviction can come before the planner has stopped the instance itself.
+    let is_admitted = cause == Cause::Exited && instance.has_permit();
+    if !is_admitted {
+        count_failure(context, draft, instance.id);
+    }
     if cause == Cause::Exited && instance.pinned {
         draft.edit(instance.id, |instance| instance.has_run = true);
     }
     if cause == Cause::Launch {
         record_host_failure(context, draft, instance.id);
     }
-    if cause == Cause::Exited && should_quarantine(context, draft, instance) {
+    if cause == Cause::Exited && !is_admitted && should_quarantine(context, draft, instance) {
         draft.transition(instance.id, InstanceState::Quarantined, cause, text)
     } else {
         schedule_restart(context, draft, instance.id, cause, text)

@@ -45,7 +45,10 @@ fn record_restart(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, report:
     let instance = draft.instances[&id].clone();
     if matches!(instance.state(), Provisioning | Starting | Ready | NotReady) {
         // The agent leaves out the failures that are older than the window, and the stops that were no failures.
-        let failures = (report.incarnation - instance.incarnation).min(report.failures.into());
+        // It does not know that an eviction was admitted.
+        let exits = report.incarnation - instance.incarnation;
+        let admitted = u64::from(instance.has_permit());
+        let failures = (exits - admitted).min(report.failures.into());
         (0..failures.min(RESTART_BUDGET_MAX as u64 + 1)).for_each(|_| count_failure(context, draft, id));
         let is_over_budget = is_over_budget(context, &draft.instances[&id]);
         let is_unwanted = instance.intent() != InstanceIntent::Same

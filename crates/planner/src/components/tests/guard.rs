@@ -231,6 +231,31 @@ fn admitted_deletion_counts_until_the_instance_is_ready_again() {
 }
 
 #[test]
+fn admitted_eviction_is_not_a_failure() {
+    // With a budget of 0, the agent leaves the restart to the planner.
+    for max in [None, Some(0)] {
+        let mut component = database(3, 1, &[]);
+        component.spec.restarts.max = max;
+        let mut world = World::running(&[component]);
+        let [_, evicted, other] = world.members();
+        // The planner does not stop a replica while the other is unhealthy.
+        world.host(world.instance(other).host).report_delay_ms = CUT;
+        world.until(|world| world.instance(other).state() != InstanceState::Ready);
+        assert!(world.admit(evicted).allowed);
+        world.run_for(1000);
+        assert_eq!(world.instance(evicted).incarnation, 1);
+        world.kill(evicted, Loss::Nothing);
+        world.run_for(5000);
+        world.heal();
+        world.settle();
+        assert_eq!(world.instance(evicted).failures_ms, [0; 0]);
+        world.kill(evicted, Loss::Nothing);
+        world.run_for(1000);
+        assert_eq!(world.instance(evicted).failures_ms.len(), 1);
+    }
+}
+
+#[test]
 fn eviction_of_a_primary_is_admitted_after_a_switchover() {
     let mut world = World::running(&[database(3, 1, &[])]);
     let [primary, ..] = world.members::<3>();
