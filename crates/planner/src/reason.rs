@@ -109,6 +109,11 @@ pub(crate) enum Reason {
     )]
     StalePrimary { primary: String, ahead: String },
     #[error(
+        "no primary: a restart has reset the position of the last one, {primary}, so it may lack writes of {ahead}; choose \
+         one with `holdfast service switchover --to INSTANCE --force`"
+    )]
+    PrimaryWithoutPosition { primary: String, ahead: String },
+    #[error(
         "no primary: only instances with the priority `never` are left; wait for another, or change `roles.priorities`"
     )]
     NoEligiblePrimary,
@@ -176,6 +181,7 @@ impl Reason {
             Reason::MoveNeedsPrimary { .. }
             | Reason::NoPrimary { .. }
             | Reason::StalePrimary { .. }
+            | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary
             | Reason::IneligiblePrimary(_)
             | Reason::AwaitingRoles

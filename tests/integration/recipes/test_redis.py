@@ -36,6 +36,15 @@ class RedisTest(ElectedScenarios, RecipeTest):
         self.deploy(3)
         self.assertEqual(demo_outage.run(self.deployment, self.recipe(), outage_s=40), [])
 
+    def test_primary_that_exits_during_maintenance_is_replaced(self) -> None:
+        self.start()
+        old = self.service.primary()
+        self.service.command("maintenance", "on")
+        self.service.kill(old)
+        self.service.await_failover(old)
+        self.service.settle()
+        self.assert_nothing_lost()
+
     def test_shards_are_independent_and_backed_up_together(self) -> None:
         self.deploy(3)
         service = Service(self.deployment, "first", self.recipe()).start()

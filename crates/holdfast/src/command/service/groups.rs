@@ -61,7 +61,8 @@ Examples:
   holdfast service maintenance db off
 
 In maintenance, no other instance is promoted, and no member is stopped for an update, a restart or a drain. A primary that
-exits is restarted and resumes. `holdfast service switchover` still works.")]
+exits is restarted and resumes, except that a replica takes over if the restart resets its position, as with Redis.
+`holdfast service switchover` still works.")]
 pub struct Maintenance {
     /// The service, as NAME or NAMESPACE/NAME
     service: ServiceName,

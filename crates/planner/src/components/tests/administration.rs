@@ -43,6 +43,35 @@ fn maintenance_promotes_no_other_member_until_it_ends() {
 }
 
 #[test]
+fn primary_that_restarts_without_a_position_is_replaced_during_maintenance() {
+    for priorities in [&[][..], &[(1, 0)]] {
+        let mut world = World::running(&[with_priorities(priorities)]);
+        let [old, _, behind] = by_ordinal(&world);
+        world.commit(Change::SetMaintenance(true));
+        world.stalled.insert(behind);
+        world.run_for(1000);
+        world.kill(old, Loss::Position);
+        world.until(|world| ![0, old].contains(&world.primary()));
+        world.heal();
+        world.settle();
+        assert_eq!(world.instance(world.primary()).role, PRIMARY);
+        assert_writable(&mut world);
+    }
+}
+
+#[test]
+fn primary_that_returns_with_less_data_waits_during_maintenance() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    world.run_for(1000);
+    world.commit(Change::SetMaintenance(true));
+    world.kill(world.primary(), Loss::Tail);
+    world.run_for(20_000);
+    assert_eq!(world.group().replication.phase(), RolePhase::Fencing);
+    let reason = &world.records.service.status.reason;
+    assert!(reason.contains("less data"), "{reason}");
+}
+
+#[test]
 fn maintenance_holds_an_update_but_not_a_switchover() {
     let mut component = database(3, 1, &[]);
     let mut world = World::running(&[component.clone()]);

@@ -28,6 +28,18 @@ fn restarted_replica_that_is_ahead_vetoes_the_last_primary() {
 }
 
 #[test]
+fn primary_without_a_position_is_not_said_to_have_less_data() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [primary, stopped, _] = world.members();
+    world.power_off(world.instance(stopped).host, Loss::Position);
+    world.run_for(1000);
+    world.kill(primary, Loss::Position);
+    world.run_for(20_000);
+    let reason = &world.records.service.status.reason;
+    assert!(reason.contains("a restart has reset the position"), "{reason}");
+}
+
+#[test]
 fn offset_of_a_restarted_redis_vetoes_nothing() {
     let mut redis = database(3, 1, &[]);
     let roles = redis.spec.roles.as_mut().unwrap();

@@ -163,7 +163,9 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     let successor = preferred_successor(context, draft, roles, &positions);
     let primary_is_ahead =
         |successor: &u64| roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor);
-    if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor)) {
+    if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor))
+        && !context.is_in_maintenance()
+    {
         return choose(context, draft, successor, positions, "");
     }
     // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
@@ -182,6 +184,14 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
         }
         decision => decision.err(),
     };
+    // Maintenance waits for the last primary, but this one could never resume.
+    if let Some(successor) = successor
+        && vetoed.is_some()
+        && resumption::has_lost_position(context, draft, roles)
+    {
+        let remark = "; its restart reset its position, so it could not resume during maintenance";
+        return choose(context, draft, successor, positions, remark);
+    }
     let fenced = replication
         .replicas()
         .filter(|member| positions.contains_key(&member.instance));
@@ -221,5 +231,5 @@ fn preferred_successor(
         .into_iter()
         .max_by_key(|id| (priority(id), is_ready(*id)))?;
     let has_eligible = positions.keys().any(|id| priority(id) > 0);
-    (has_eligible && !context.is_in_maintenance()).then_some(best)
+    has_eligible.then_some(best)
 }

@@ -44,9 +44,13 @@ pub(super) fn decide(
     compared.extend(followers.clone().filter_map(position));
     let ahead = compared.iter().max_by_key(|(_, position)| **position);
     if let Some((ahead, _)) = ahead.filter(|(_, position)| **position > primary.position) {
-        return Err(Reason::StalePrimary {
-            primary: instance_name(&draft.instances[&replication.primary]),
-            ahead: instance_name(&draft.instances[ahead]),
+        let is_unknown = !primary.empty && has_lost_position(context, draft, roles);
+        let primary = instance_name(&draft.instances[&replication.primary]);
+        let ahead = instance_name(&draft.instances[ahead]);
+        return Err(if is_unknown {
+            Reason::PrimaryWithoutPosition { primary, ahead }
+        } else {
+            Reason::StalePrimary { primary, ahead }
         });
     }
     let mut replicas = replication.replicas();
@@ -67,6 +71,15 @@ pub(super) fn decide(
         followers.filter(|member| member.trusted == 0 && !compared.contains_key(&member.instance));
     let is_waiting = outstanding.any(|member| is_awaited(context, draft, member.instance, limit_ms));
     Ok((!is_waiting).then_some(compared))
+}
+
+/// Whether the last primary is back and fenced, with a position that its restart has made meaningless.
+pub(super) fn has_lost_position(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> bool {
+    let replication = &draft.group.replication;
+    let member = replication.member(replication.primary);
+    let has_restarted = member.is_none_or(|member| member.trusted == 0);
+    let fenced = confirmed(context, draft, replication.primary, RoleAction::Fence);
+    has_restarted && fenced.is_some_and(|role| role.position == 0 || !keeps_positions(roles))
 }
 
 /// Whether a position still measures the data after a restart. Redis's offset does not: version 8 restores that of the last

@@ -132,7 +132,8 @@ pub(super) fn replace_ineligible_primary(context: &Context<'_>, draft: &mut Draf
         draft.group.replication.relays = false;
         return;
     };
-    if replication.phase() != RolePhase::Serving || context.is_in_maintenance() {
+    // A relay serves no clients, so it cannot wait for the end of maintenance.
+    if replication.phase() != RolePhase::Serving || (context.is_in_maintenance() && !replication.relays) {
         return;
     }
     let name = instance_name(primary);
