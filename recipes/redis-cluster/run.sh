@@ -13,6 +13,7 @@ start() {
     config=$(server_config)
     [ -e member ] && user="user replica on $(quoted ">$REDISCLI_AUTH") +psync +replconf +ping" || user=
     (until [ -e member ]; do sleep 2; sh "$HOLDFAST_FILES/run.sh" rejoin 2>/dev/null || true; done &)
+    (until sh "$HOLDFAST_FILES/run.sh" meet_moved_nodes >/dev/null 2>&1; do sleep 1; done &)
     exec $SERVER - --masteruser replica --cluster-enabled yes --cluster-port "$PORT_BUS" --cluster-announce-ip "$address" \
         ${TLS_CA:+--tls-cluster yes} <<END
 cluster-allow-replica-migration no
@@ -198,6 +199,21 @@ shard_remove() {
     [ "$(slots) $(redis dbsize)" = "0 0" ] || fail "the shard still owns $(slots) slots and $(redis dbsize) keys"
 }
 
+# Two nodes find each other again only if one has kept its address, which no Pod does. This fails while a listed address may be
+# that of a known node, which must not be mistaken for a removed one.
+meet_moved_nodes() {
+    known=$(redis cluster nodes) || return
+    listed_nodes | {
+        status=0
+        while read -r _ host port bus; do
+            case $known in *" $host:$port@"*) continue ;; esac
+            id=$(remote -e -h "$host" -p "$port" cluster myid </dev/null) || { status=1; continue; }
+            case $known in *"$id "*) redis cluster meet "$host" "$port" "$bus" </dev/null; status=1 ;; esac
+        done
+        return $status
+    }
+}
+
 # Each node has to forget a removed one by itself. One that still answers may be new instead, so this fails, and
 # is repeated, until it has stopped or is listed.
 forget_removed_nodes() {
@@ -218,6 +234,7 @@ forget_removed_nodes() {
 
 reconfigure() {
     apply_settings
+    meet_moved_nodes || { sleep 1; meet_moved_nodes; } || fail "not all nodes answer at their new addresses yet"
     forget_removed_nodes
 }
 

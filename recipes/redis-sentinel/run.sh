@@ -21,17 +21,46 @@ elected() {
 
 elected_primary() { elected | cut -d ' ' -f 2,3; }
 
+# Prints "IP PORT" for the primary in Holdfast's view, unless there is none or it is this server.
+other_primary() {
+    read -r host port <"$HOLDFAST_FILES/primary" || true
+    [ -z "$host" ] || [ "$(resolve "$host") $port" = "$me" ] || echo "$(resolve "$host") $port"
+}
+
+# Sentinel knows a primary only by its address, which changes with each Pod. This announces the new one as Sentinels announce a
+# failover to each other: with the next epoch, so that they all converge on it, or on a later failover.
+announce_address() {
+    read -r epoch host port sentinel_host sentinel_port <<END
+$(elected)
+END
+    [ "$host $port" = "$former" ] || fail "the Sentinels have changed their primary; starting again"
+    sender=$(resolve "$sentinel_host"),$sentinel_port,$(sentinel myid)
+    hello=$sender,$((epoch + 1)),$shard,$address,$PORT,$((epoch + 1))
+    grep -vxF "$sentinel_host $sentinel_port" "$HOLDFAST_FILES/sentinels" | while read -r host port; do
+        timeout 1 "$CLI" -h "$host" -p "$port" publish __sentinel__:hello "$hello" >/dev/null || true
+    done
+    [ "$(elected_primary)" = "$me" ] || fail "the Sentinels have not accepted this server's new address"
+}
+
 # Sentinel records the role in server.conf. Without that file, the server is a replica of itself, which accepts no writes and
 # feeds no replica.
 start() {
     upstream=$me
     [ ! -e server.conf ] || upstream=$(sed -n 's/^replicaof //p' server.conf)
+    former=$(cut -d ' ' -f 3,4 elected 2>/dev/null) || true
+    [ -z "$upstream" ] && [ -n "$former" ] || former=$me
     # A former primary stays down for a while, so that Sentinel promotes a replica with newer data.
     for _ in 1 2 3 4 5 6 7 8 9 10; do
         primary=$(elected_primary)
-        [ "$primary" = "$me" ] || { [ ! -e server.conf ] || upstream=${primary:-$upstream}; break; }
+        [ "$primary" = "$me" ] || [ "$primary" = "$former" ] || break
         sleep 1
     done
+    [ -n "$primary" ] || primary=$(other_primary)
+    case $primary in
+        "" | "$me") ;;
+        "$former") announce_address ;;
+        *) [ ! -e server.conf ] || upstream=$primary ;;
+    esac
     umask 077
     {
         server_config
@@ -39,11 +68,12 @@ start() {
             "user $(sentinel_user "$shard") on $(quoted ">$REDISCLI_AUTH") ~* &* +@all"
     } >server.conf.new
     mv server.conf.new server.conf
+    (await_link >/dev/null 2>&1 &)
     exec $SERVER "$HOLDFAST_DATA/server.conf"
 }
 
 # A primary claims the epoch in which Sentinel elected it, so one that missed a failover is not believed. Each promotion starts
-# a new replication ID, for which the epoch is cached.
+# a new replication ID, for which the epoch and the address are recorded.
 probe() {
     state=$(probe_info "info replication")
     read -r role position id linked upstream <<FIELDS
@@ -59,10 +89,10 @@ FIELDS
     elif [ "$role" != master ]; then
         echo "role=replica position=$position linked=$linked"
     else
-        { read -r cached epoch <elected; } 2>/dev/null || cached=
+        { read -r cached epoch _ <elected; } 2>/dev/null || cached=
         if [ "$cached" != "$id" ]; then
             epoch=$(elected | awk -v me="$me" '$2 " " $3 == me { print $1 }')
-            [ -z "$epoch" ] || echo "$id $epoch" >elected
+            [ -z "$epoch" ] || echo "$id $epoch $me" >elected
         fi
         echo "role=primary position=$position epoch=${epoch:-0}"
     fi
@@ -73,6 +103,28 @@ replicate() {
     await_server
     redis replicaof "$1" "$2"
     redis config rewrite
+}
+
+# Sentinel finds replicas through their primary, so it cannot redirect one that has moved while the primary was down.
+redirect() {
+    primary=$(other_primary)
+    [ -n "$primary" ] && [ "$(info master_link_status)" = down ] || return 0
+    case "$(info master_host) $(info master_port)" in "$me" | "$primary") return 0 ;; esac
+    [ "$(remote -h "${primary% *}" -p "${primary#* }" role | head -n 1)" = master ] || fail "$primary is not a primary yet"
+    replicate "${primary% *}" "${primary#* }"
+}
+
+await_link() {
+    await_server
+    while [ "$(info master_link_status)" = down ]; do
+        (redirect) || true
+        sleep 1
+    done
+}
+
+reconfigure() {
+    apply_settings
+    redirect
 }
 
 bootstrap() { replicate no one; }

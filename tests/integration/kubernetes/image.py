@@ -15,7 +15,7 @@ REPOSITORY, TAG = "localhost/holdfast", "test"
 IMAGE = f"{REPOSITORY}:{TAG}"
 SHELL_TOOLS = """
     sh bash awk sed grep tar base64 cat chmod cp cut date dd echo env false flock head id ls mkdir mkfifo
-    mktemp mv printf rm rmdir seq sleep stat sync tail tee test timeout touch tr true wc
+    mktemp mv printf rm rmdir seq sleep sort stat sync tail tee test timeout touch tr true wc
 """
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"

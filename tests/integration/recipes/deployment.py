@@ -159,6 +159,17 @@ class Deployment:
         for controller in self.sandbox.controllers:
             controller.stop(signal.SIGKILL)
 
+    def move_hosts(self) -> None:
+        """Kills all hosts and starts them at new addresses, like Pods."""
+        for name in self.sandbox.hosts:
+            self.sandbox.kill_host(name)
+        for agent in self.sandbox.hosts.values():
+            old = next(str(word) for word in agent.arguments if str(word).startswith("--address="))
+            network, _, number = old.rpartition(".")
+            new = f"{network}.{int(number) + 20}"
+            agent.arguments = [new if word == old else word for word in agent.arguments]
+        self.start_stopped()
+
     def start_stopped(self) -> None:
         """Starts the controllers and agents that were killed."""
         for process in self.sandbox.processes:

@@ -118,6 +118,19 @@ class ClusterTest(RecipeTest):
         self.load.start()
         self.assert_nothing_lost()
 
+    def test_nodes_find_each_other_when_all_addresses_change(self) -> None:
+        service = self.service
+        for _ in range(2):
+            await_writes(self.load)
+            self.load.stop()
+            old = service.primary()
+            self.deployment.move_hosts()
+            until("the primary has moved", lambda old=old: service.primary().addresses != old.addresses)
+            service.settle()
+            self.assert_balanced(3)
+            self.load.start()
+            self.assert_nothing_lost()
+
     def test_new_shard_gets_the_functions_before_its_first_slot(self) -> None:
         library = '#!lua name=shop\nredis.register_function("one", function() return 1 end)'
         for shard in range(3):

@@ -105,6 +105,27 @@ class SentinelTest(RecipeTest):
             self.assertEqual(stranger.call("ROLE")[0], "master")
         self.assert_nothing_lost()
 
+    def test_shards_recover_when_all_addresses_change(self) -> None:
+        self.start()
+        service = self.service
+        for _ in range(2):
+            await_writes(self.load)
+            self.pause_load()
+            old = service.primary()
+            self.deployment.move_hosts()
+            until("the primary has moved", lambda old=old: service.primary().addresses != old.addresses)
+            service.settle()
+            self.load.start()
+            self.assert_nothing_lost()
+        self.pause_load()
+        old = service.primary()
+        service.kill_host(old)
+        service.await_failover(old)
+        self.deployment.start_stopped()
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+
     def test_planned_changes_lose_nothing(self) -> None:
         self.start()
         service = self.service
