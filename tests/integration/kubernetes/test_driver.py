@@ -309,6 +309,32 @@ class DriverTest(unittest.TestCase):
         port = pod["spec"]["containers"][0]["ports"][0]["containerPort"]
         return contextlib.closing(Redis(f"{pod['status']['podIP']}:{port}", replicas=1))
 
+    def test_replica_is_ready_only_once_it_has_connected(self) -> None:
+        text = f"""
+            name = "late"
+            [components.db]
+            {OPTIONS}
+            command = "sleep 600"
+            volume = {{}}
+            roles.election = "self"
+            roles.probe = "cat /holdfast/data/state || echo role=replica linked=false"
+            """
+        self.sandbox.output("service", "apply", self.sandbox.write("late.toml", text))
+
+        def readiness() -> list[str]:
+            pods = self.objects("pods", "late", "holdfast.io/role=replica")
+            return [c["status"] for pod in pods for c in pod["status"]["conditions"] if c["type"] == "Ready"]
+
+        until("it is labelled as a replica", readiness)
+        assert_stays(3, readiness)
+        self.assertEqual(readiness(), ["False"])
+        (pod,) = self.objects("pods", "late")
+        self.run_in(pod, "echo role=replica linked=true >/holdfast/data/state")
+        self.await_pod("late", 1)
+        self.run_in(pod, "rm /holdfast/data/state")
+        assert_stays(3, readiness)
+        self.delete("late")
+
     def test_redis_recipe(self) -> None:
         recipe = edit(
             edit(read_recipe("redis"), "instances = 3", f"instances = 2\n{OPTIONS}"), "acks = 1", ""

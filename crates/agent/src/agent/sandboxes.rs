@@ -254,7 +254,10 @@ impl Agent {
                 group.role.as_ref(),
                 is_primary(service, instance),
             );
-            let desired = (role.to_owned(), ready.is_ok() && instance.drain_port().is_none());
+            // Once it has had a role, it stays ready through a failover, as it does for the controllers.
+            let is_established = state.listed.ready || !awaits_role(instance, role, group.role.as_ref());
+            let is_ready = ready.is_ok() && is_established && instance.drain_port().is_none();
+            let desired = (role.to_owned(), is_ready);
             let last = state.publishing.as_ref();
             if live.observed != ObservedState::Running(state.start)
                 || (role, desired.1) == (&state.listed.role, state.listed.ready)
@@ -295,6 +298,16 @@ fn is_primary(service: &Service, instance: &Instance) -> bool {
     service.is_primary(instance)
         && group
             .is_some_and(|group| !matches!(group.action(), RoleAction::RoleFence | RoleAction::RoleDemote))
+}
+
+/// Returns whether an instance of a group with roles is neither its primary nor connected to it.
+fn awaits_role(instance: &Instance, published: &str, probed: Option<&RoleStatus>) -> bool {
+    let group = instance
+        .assignment
+        .as_ref()
+        .and_then(|order| order.group.as_ref());
+    let is_linked = published == "replica" && probed.is_some_and(|status| status.linked);
+    group.is_some_and(|group| group.roles.is_some()) && published != "primary" && !is_linked
 }
 
 /// Returns the role to publish. A deposed primary may still claim its role, so the controllers must agree.
