@@ -28,18 +28,25 @@ other_primary() {
 }
 
 # Sentinel knows a primary only by its address, which changes with each Pod. This announces the new one as Sentinels announce a
-# failover to each other: with the next epoch, so that they all converge on it, or on a later failover.
+# failover to each other: with the next epoch, so that they all converge on it, or on a later failover. It fails
+# until they name this server, or another that it then follows.
 announce_address() {
     read -r epoch host port sentinel_host sentinel_port <<END
 $(elected)
 END
-    [ "$host $port" = "$former" ] || fail "the Sentinels have changed their primary; starting again"
-    sender=$(resolve "$sentinel_host"),$sentinel_port,$(sentinel myid)
+    case "$host $port" in
+        " ") return 1 ;;
+        "$me") return ;;
+        "$former") ;;
+        *) replicate "$host" "$port"; return ;;
+    esac
+    id=$(sentinel myid) || return
+    sender=$(resolve "$sentinel_host"),$sentinel_port,$id
     hello=$sender,$((epoch + 1)),$shard,$address,$PORT,$((epoch + 1))
     grep -vxF "$sentinel_host $sentinel_port" "$HOLDFAST_FILES/sentinels" | while read -r host port; do
         timeout 1 "$CLI" -h "$host" -p "$port" publish __sentinel__:hello "$hello" >/dev/null || true
     done
-    [ "$(elected_primary)" = "$me" ] || fail "the Sentinels have not accepted this server's new address"
+    [ "$(elected_primary)" = "$me" ]
 }
 
 # Sentinel records the role in server.conf. Without that file, the server is a replica of itself, which accepts no writes and
@@ -57,8 +64,7 @@ start() {
     done
     [ -n "$primary" ] || primary=$(other_primary)
     case $primary in
-        "" | "$me") ;;
-        "$former") announce_address ;;
+        "" | "$me" | "$former") ;;
         *) [ ! -e server.conf ] || upstream=$primary ;;
     esac
     umask 077
@@ -68,7 +74,12 @@ start() {
             "user $(sentinel_user "$shard") on $(quoted ">$REDISCLI_AUTH") ~* &* +@all"
     } >server.conf.new
     mv server.conf.new server.conf
-    (await_link >/dev/null 2>&1 &)
+    if [ -n "$upstream" ]; then
+        (await_link >/dev/null 2>&1 &)
+    elif [ "$former" != "$me" ]; then
+        # The Sentinels may start later than this server.
+        (until announce_address; do sleep 1; done >/dev/null 2>&1 &)
+    fi
     exec $SERVER "$HOLDFAST_DATA/server.conf"
 }
 
