@@ -199,8 +199,8 @@ shard_remove() {
     [ "$(slots) $(redis dbsize)" = "0 0" ] || fail "the shard still owns $(slots) slots and $(redis dbsize) keys"
 }
 
-# Two nodes find each other again only if one has kept its address, which no Pod does. This fails while a listed address may be
-# that of a known node, which must not be mistaken for a removed one.
+# Two nodes find each other again only if one has kept its address, which no Pod does. This introduces the known nodes that
+# have moved. It fails until every listed address is accounted for, so that a moved node is not forgotten as a removed one.
 meet_moved_nodes() {
     known=$(redis cluster nodes) || return
     listed_nodes | {

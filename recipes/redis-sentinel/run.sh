@@ -27,9 +27,9 @@ other_primary() {
     [ -z "$host" ] || [ "$(resolve "$host") $port" = "$me" ] || echo "$(resolve "$host") $port"
 }
 
-# Sentinel knows a primary only by its address, which changes with each Pod. This announces the new one as Sentinels announce a
-# failover to each other: with the next epoch, so that they all converge on it, or on a later failover. It fails
-# until they name this server, or another that it then follows.
+# Sentinel knows a primary only by its address, which changes with each Pod. This replaces `former` with the new one,
+# in the hello message by which Sentinels announce a failover to each other. The next epoch makes them all accept it, unless a
+# later failover wins. It succeeds once they name this server, or once this server follows the one that they name.
 announce_address() {
     read -r epoch host port sentinel_host sentinel_port <<END
 $(elected)
@@ -54,6 +54,7 @@ END
 start() {
     upstream=$me
     [ ! -e server.conf ] || upstream=$(sed -n 's/^replicaof //p' server.conf)
+    # The address at which the Sentinels last knew this server as their primary, if it still was one when it stopped.
     former=$(cut -d ' ' -f 3,4 elected 2>/dev/null) || true
     [ -z "$upstream" ] && [ -n "$former" ] || former=$me
     # A former primary stays down for a while, so that Sentinel promotes a replica with newer data.
