@@ -176,6 +176,7 @@ test-upgrade: deps-test dev ## upgrade a cluster from each release under load; b
 	scripts/test-upgrade.sh $(DEV)/holdfast
 
 test-install: deps-test build ## install from the packages, git and wheels outside the checkout
+	@scripts/install-deps.sh packages
 	scripts/test-install.sh $(BIN)
 
 test-systemd: dev ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root

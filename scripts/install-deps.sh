@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|databases|monitoring|console|systemd|bench|chaos|image|deny ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|databases|monitoring|console|systemd|packages|bench|chaos|image|deny ...
 #   build  Rust, a C++ compiler, clang, libclang and protoc; also compiles RocksDB once (scripts/build-rocksdb.sh)
 #   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs,
 #          ShellCheck, Python
@@ -12,6 +12,7 @@
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
+#   packages  the tools that build the Debian package, and lintian, which checks it
 #   bench  newer etcd versions, HAProxy, Patroni and Ray to compare with, and Temporal and kube-apiserver if micromamba is installed
 #   chaos  nftables, iproute2, util-linux (jepsen/)
 #   image  docker-compose, and debootstrap to build the base image when it cannot be pulled
@@ -122,6 +123,12 @@ need_systemd() {
     need dpkg-shlibdeps dpkg-dev
     need python3 python3
     [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || missing+=(debian-archive-keyring)
+}
+
+need_packages() {
+    need strip binutils
+    need dpkg-shlibdeps dpkg-dev
+    need lintian lintian
 }
 
 need_chaos() {
@@ -390,10 +397,11 @@ main() {
             integration) need_integration ;;
             kubernetes) need_kubernetes ;;
             systemd) need_systemd ;;
+            packages) need_packages ;;
             deny) ;;
             chaos) need_chaos ;;
             image) need_image ;;
-            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, databases, monitoring, console, systemd, bench, chaos, image or deny"; exit 2 ;;
+            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
         esac
     done
     if ! rust_is_recent && ! have rustup; then
