@@ -1,7 +1,7 @@
 //! Injected bugs, which verify that the tests detect the kinds of bug that similar systems have had.
 //!
 //! They are compiled in only by `HOLDFAST_PLANTED=1 cargo build`, and must have no effect in any other build.
-//! A process can enable one of them by name. See `docs/testing.md`.
+//! A process can enable one of them by name. See `docs/design/simulation.md`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
