@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use e2e::{Cluster, until};
-use etcd_client::{Client, Error, GetOptions};
+use etcd_client::{Client, Error, GetOptions, Txn, TxnOp};
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -137,21 +137,30 @@ async fn meta_replica_corrupted_at_runtime_is_replaced() -> Result<()> {
     cluster.start_node(2)?;
     cluster.wait_ready(3).await?;
     let corrupt_dir = corrupt_tables(&partition(&cluster, 2, 0), flip_bytes)?;
-    // More than the cache holds, so that later reads go to disk.
-    let large = |n: usize| format!("large{n}");
-    for n in 0..200 {
-        client.put(large(n), value(n).repeat(100), None).await?;
-    }
-    let mut third = cluster.client(2).await?;
-    // The cache protects blocks that had a hit, as the meta partition's did, from those that are read only once.
-    for n in (0..200).flat_map(|n| [n, n]) {
-        let stale = GetOptions::new().with_serializable();
-        third.get(large(n), Some(stale)).await?;
-    }
+    fill_block_cache(&mut client, &mut cluster.client(2).await?).await?;
     // Each replica reads its state to check whether the namespace already exists.
     cluster.holdfast(0, &["namespaces", "create", "new"])?;
     wait_rebuilt(&cluster, before, &corrupt_dir).await?;
     cluster.holdfast(0, &["partitions", "check", "0"])?;
+    Ok(())
+}
+
+/// Writes 30 MB and reads them through `reader`, which displaces everything else from its node's block cache. The bytes
+/// are in the keys, because large values go to blob files, which have a cache of their own.
+async fn fill_block_cache(writer: &mut Client, reader: &mut Client) -> Result<()> {
+    const KEYS_PER_BATCH: usize = 100;
+    let prefixes: Vec<String> = (0..150).map(|batch| format!("large/{batch}/")).collect();
+    for prefix in &prefixes {
+        let put = |n| TxnOp::put([prefix.as_bytes(), &value(n)].concat(), "", None);
+        let puts: Vec<TxnOp> = (0..KEYS_PER_BATCH).map(put).collect();
+        writer.txn(Txn::new().and_then(puts)).await?;
+    }
+    // The cache protects blocks that had a hit from those that are read only once.
+    for prefix in prefixes.iter().flat_map(|prefix| [prefix, prefix]) {
+        let options = GetOptions::new().with_prefix();
+        let found = reader.get(prefix.as_str(), Some(options)).await?;
+        ensure!(found.kvs().len() == KEYS_PER_BATCH, "{prefix} is incomplete");
+    }
     Ok(())
 }
 
