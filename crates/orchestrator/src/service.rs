@@ -273,7 +273,7 @@ impl Services for Service {
     async fn report_load(&self, request: Request<v1::ReportLoadRequest>) -> RpcResult<v1::ServiceResponse> {
         let request = request.into_inner();
         let mut report = request.report.ok_or_else(|| missing("report"))?;
-        if self.core.map().version() < types::epoch::ROLLOUTS_SINCE {
+        if !planner::Features::at(self.core.map().version()).traffic_by_version {
             report.versions.clear();
             report.continues = false;
         }

@@ -11,6 +11,7 @@ pub mod change;
 pub mod components;
 mod driver;
 pub mod entities;
+mod features;
 pub mod input;
 pub mod membership;
 pub mod placement;
@@ -26,6 +27,7 @@ pub mod split;
 mod testing;
 
 pub use balance::{LeaderTransfer, plan_leaders};
+pub use features::Features;
 pub use input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 pub use membership::{GroupMembership, MembershipChange, next_change};
 pub use placement::{Step, has_surplus, plan_placement};

@@ -196,7 +196,7 @@ impl Reason {
 /// The text of some reasons, and the kind of the first, as far as the cluster version can store it.
 pub(crate) fn render(reasons: &[Reason], limits: &ServiceLimits) -> (String, ReasonKind) {
     let texts: Vec<String> = reasons.iter().map(Reason::to_string).collect();
-    let first = reasons.first().filter(|_| limits.rollouts);
+    let first = reasons.first().filter(|_| limits.features.typed_reasons);
     (
         truncate_text(&texts.join("; ")),
         first.map_or(ReasonKind::Unspecified, Reason::kind),

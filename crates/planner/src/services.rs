@@ -152,7 +152,7 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
         ..
     } = draft.finish();
     step.load = (size.load != all.load).then(|| Box::new(size.load));
-    if limits.volumes {
+    if limits.features.volumes {
         volumes::plan_volumes(all, input.hosts, input.now_ms, &mut plan);
     }
     pass.finish(

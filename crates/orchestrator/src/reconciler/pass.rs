@@ -38,7 +38,6 @@ use service_machine::guard::{Initiator, class};
 use service_machine::{Phase, ServiceCommand, ServiceRecords, Step, Version};
 use tokio::task::JoinHandle;
 use types::PartitionId;
-use types::epoch::{ROLLOUTS_SINCE, SITES_SINCE, VOLUMES_SINCE};
 use types::id::journal_namespace;
 use types::injected_bug::{self, InjectedBug};
 
@@ -211,14 +210,18 @@ impl ReconcilePass<'_> {
             return false;
         };
         // With an initiator, the rollout is a change plan and follows its waves.
-        let initiator = self.limits().sites.then(|| match apply.principal.as_str() {
-            "" => Initiator::anonymous(),
-            subject => Initiator {
-                subject: subject.to_owned(),
-                groups: Vec::new(),
-                class: class::INFRASTRUCTURE.to_owned(),
-            },
-        });
+        let initiator = self
+            .limits()
+            .features
+            .change_plans
+            .then(|| match apply.principal.as_str() {
+                "" => Initiator::anonymous(),
+                subject => Initiator {
+                    subject: subject.to_owned(),
+                    groups: Vec::new(),
+                    class: class::INFRASTRUCTURE.to_owned(),
+                },
+            });
         let command = ServiceCommand {
             initiator,
             ..Change::Apply(Box::new(apply)).into()
@@ -276,7 +279,14 @@ impl ReconcilePass<'_> {
         let hosts = &self.state.hosts;
         let service = self.space.id.0;
         let limits = self.limits();
-        assignments::send(hosts, self.space, records, used, None, limits.rollouts);
+        assignments::send(
+            hosts,
+            self.space,
+            records,
+            used,
+            None,
+            limits.features.local_restarts,
+        );
         let now_ms = self.clock_ms();
         let input = ServiceInput {
             records,
@@ -296,7 +306,7 @@ impl ReconcilePass<'_> {
                 &next,
                 &assignments::used_hosts(&next),
                 None,
-                limits.rollouts,
+                limits.features.local_restarts,
             );
         }
         if let Some(change) = plan.take_change() {
@@ -332,7 +342,7 @@ impl ReconcilePass<'_> {
                 records,
                 used,
                 changed.as_ref(),
-                limits.rollouts,
+                limits.features.local_restarts,
             );
             let input = ComponentInput {
                 records,
@@ -369,9 +379,7 @@ impl ReconcilePass<'_> {
 
     fn limits(&self) -> ServiceLimits {
         ServiceLimits {
-            volumes: self.core.map().version() >= VOLUMES_SINCE,
-            sites: self.core.map().version() >= SITES_SINCE,
-            rollouts: self.core.map().version() >= ROLLOUTS_SINCE,
+            features: planner::Features::at(self.core.map().version()),
             ..ServiceLimits::default()
         }
     }

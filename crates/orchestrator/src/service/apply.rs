@@ -227,7 +227,7 @@ fn replaces(before: Option<&v1::Spec>, after: Option<&v1::Spec>) -> bool {
 /// Fills in the defaults and validates the specification.
 pub(super) fn validated_spec(core: &node::Core, api_spec: v1::Spec) -> Result<Spec, ServerError> {
     let mut spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
-    if core.map().version() < types::epoch::ROLLOUTS_SINCE {
+    if !planner::Features::at(core.map().version()).local_restarts {
         spec.limit_restarts();
     }
     let errors = spec.validate();

@@ -39,7 +39,7 @@ impl Changes<'_> {
         is_idle: bool,
         output: &mut ServicePlan,
     ) {
-        if !snapshot.limits.sites {
+        if !snapshot.limits.features.change_plans {
             return;
         }
         let has_more_work = output.wake_ms.is_some_and(|at_ms| at_ms <= snapshot.now_ms);

@@ -175,7 +175,7 @@ impl World {
         let records = &self.records;
         let now_ms = self.now_ms();
         let limits = ServiceLimits {
-            rollouts: self.state.version.is_none(),
+            features: self.state.version.map(crate::Features::at).unwrap_or_default(),
             ..ServiceLimits::default()
         };
         if self.has_components() {

@@ -326,11 +326,13 @@ fn choose(
             .get(&member.instance)
             .is_some_and(|position| Some(position) <= positions.get(&to));
         let is_prefix = is_behind || (has_whole_log && is_trusted);
-        if context.limits.rollouts && replication.primary != to && (!is_prefix || member.tail() != Tail::None)
+        if context.limits.features.tracks_divergence
+            && replication.primary != to
+            && (!is_prefix || member.tail() != Tail::None)
         {
             member.diverged = true;
         }
-        if context.limits.rollouts && !is_prefix {
+        if context.limits.features.tracks_divergence && !is_prefix {
             member.set_tail(member.tail().max(if has_quorum {
                 Tail::Unacknowledged
             } else {

@@ -96,7 +96,7 @@ fn observe_location(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
         .input
         .hosts
         .get(&draft.instances[&id].host)
-        .filter(|_| context.limits.sites)
+        .filter(|_| context.limits.features.sites)
     else {
         return;
     };

@@ -227,7 +227,7 @@ fn needs_permit(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits,
         // The idle side of a blue-green update serves nothing.
         (InstanceState::Ready, _) => {
             let all = context.input.records;
-            !context.limits.rollouts
+            !context.limits.features.stops_idle_side_freely
                 || all
                     .instance(id)
                     .is_none_or(|stored| all.service.status.routes_to(stored))
@@ -244,7 +244,7 @@ pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'stati
         .hosts
         .get(&instance.host)
         .is_some_and(|host| host.draining);
-    let is_rollback = context.holds.is_rollback && context.limits.rollouts;
+    let is_rollback = context.holds.is_rollback && context.limits.features.template_rollbacks;
     match instance.intent() {
         // A rollback also takes back the instances that the update has added.
         InstanceIntent::Gone

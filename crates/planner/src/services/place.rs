@@ -100,7 +100,8 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
             }
             choice
         });
-        let is_unplaceable = context.limits.rollouts && matches!(choice, HostChoice::Nowhere(_));
+        let is_unplaceable =
+            context.limits.features.typed_reasons && matches!(choice, HostChoice::Nowhere(_));
         match choice {
             HostChoice::On(host, reason) => start(context, draft, id, host, reason, &mut capacity),
             HostChoice::Later => draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
@@ -348,7 +349,7 @@ fn start(
     if instance.node.is_empty() {
         instance.zone = zone.cloned().unwrap_or_default();
     }
-    if context.limits.sites {
+    if context.limits.features.sites {
         instance.site = observed.site_name().to_owned();
         instance.destination = 0;
         if let Some(reason) = reason {

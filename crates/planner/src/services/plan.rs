@@ -4,6 +4,7 @@ use service_machine::change::PlanUpdate;
 use service_machine::{Change, GroupStep, Reconcile, ServiceRecords, Step, Volume, VolumeId};
 
 use super::permits::DeniedStop;
+use crate::Features;
 
 /// Concurrency limits and timeouts for starting and stopping instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,12 +19,8 @@ pub struct ServiceLimits {
     pub stopping_on_host: usize,
     /// Time that a host has to launch an instance, in milliseconds. It must allow for large downloads.
     pub launch_timeout_ms: u64,
-    /// Whether the cluster version allows volume records.
-    pub volumes: bool,
-    /// Whether the cluster version allows sites, change plans and the guard.
-    pub sites: bool,
-    /// Whether the cluster version allows typed reasons, and rollbacks that keep the settings.
-    pub rollouts: bool,
+    /// What the cluster version allows a plan to use.
+    pub features: Features,
 }
 
 impl Default for ServiceLimits {
@@ -34,9 +31,7 @@ impl Default for ServiceLimits {
             stopping: 64,
             stopping_on_host: 16,
             launch_timeout_ms: 10 * 60 * 1000,
-            volumes: true,
-            sites: true,
-            rollouts: true,
+            features: Features::default(),
         }
     }
 }

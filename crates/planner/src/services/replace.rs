@@ -138,7 +138,7 @@ fn is_baked(context: &Context<'_>, draft: &mut Draft<'_>, expected: usize) -> bo
 fn adopt_equivalent_version(context: &Context<'_>, draft: &mut Draft<'_>) {
     let desired = context.input.records.service.version;
     let all = context.input.records;
-    let differs = if context.limits.rollouts {
+    let differs = if context.limits.features.rolls_out_reloads {
         Spec::changes_instance
     } else {
         Spec::restarts_instance

@@ -31,7 +31,8 @@ pub(super) fn local_policy<'a>(
 
 /// Records the incarnations that agents have started. It precedes the election, which must not trust them.
 pub(super) fn record_local_restarts(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let epoch = Some(context.input.records.service.restore_epoch).filter(|_| context.limits.rollouts);
+    let epoch =
+        Some(context.input.records.service.restore_epoch).filter(|_| context.limits.features.local_restarts);
     for (id, report) in context.input.reports {
         let is_later = |instance: &Instance| instance.may_run() && report.incarnation > instance.incarnation;
         if epoch.is_some() && report.restore_epoch == epoch && draft.instances.get(id).is_some_and(is_later) {

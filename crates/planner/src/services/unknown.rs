@@ -14,7 +14,7 @@ const CLOCK_DRIFT: u64 = 50;
 /// Marks a ready instance while its host is unreachable, so that no other is disrupted in reliance on it.
 pub(super) fn observe_silence(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let instance = &draft.instances[&id];
-    let may_mark = context.limits.rollouts && matches!(context.goal, Goal::Run(_));
+    let may_mark = context.limits.features.last_resort_endpoints && matches!(context.goal, Goal::Run(_));
     if let Some(host) = context.input.hosts.get(&instance.host)
         && instance.state() == InstanceState::Ready
     {
@@ -36,7 +36,7 @@ pub(super) fn transition(
     let was_serving = instance.state() == InstanceState::Ready || instance.presumed_ready;
     draft.transition(id, state, cause, text);
     draft.edit(id, |instance| {
-        instance.presumed_ready = was_serving && context.limits.rollouts
+        instance.presumed_ready = was_serving && context.limits.features.last_resort_endpoints
     });
 }
 

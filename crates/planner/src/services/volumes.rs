@@ -38,7 +38,7 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
     } else {
         may_have_data && (instance.pinned || host.legacy || !host.is_reachable())
     };
-    if is_recorded && context.limits.volumes {
+    if is_recorded && context.limits.features.volumes {
         draft.plan.volumes.push(Volume {
             id,
             component: instance.component.clone(),
@@ -50,7 +50,7 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
             stateful: instance.pinned,
             reusable: instance.pinned && instance.removed_permanently && !context.spec.is_replicated(),
             restore_epoch: service.restore_epoch,
-            version: if context.limits.rollouts {
+            version: if context.limits.features.volume_versions {
                 instance.version
             } else {
                 0

@@ -45,7 +45,8 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     let is_agent_restart =
         host.is_some_and(|host| host.agent_exited) && !is_isolated && instance.state() != InstanceState::Lost;
     let is_lost = instance.state() == InstanceState::Lost;
-    let can_check = context.limits.rollouts && replication.phase() == RolePhase::Serving;
+    let can_check =
+        context.limits.features.checks_silent_primary && replication.phase() == RolePhase::Serving;
     let mut witnesses = available.iter().filter(|member| can_check && is_linked(member));
     let may_be_serving = witnesses.any(|member| may_reach_primary(context, draft, member.instance));
     let has_witness = replication

@@ -316,7 +316,7 @@ fn kubernetes_host_needs_an_image_and_enforces_anti_affinity_itself() {
 fn new_fields_are_not_written_below_their_cluster_version() {
     let mut scene = Scene::new(2);
     scene.hosts.insert(1, labelled(&[("site", "east")]));
-    scene.limits.sites = false;
+    scene.limits.features.sites = false;
     scene.add(InstanceState::Pending);
     scene.add(InstanceState::Ready);
     for instance in scene.next() {
