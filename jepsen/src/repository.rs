@@ -56,10 +56,11 @@ impl Repository {
     ) -> Result<RepositoryAccess> {
         let store = LocalFileSystem::new_with_prefix(&self.dir).context("cannot open the repository")?;
         let stores = Partitions::open(Path::new(OPENED_SNAPSHOTS_DIR), Options::default());
-        let settings = snapshot::Config::default();
-        let mut repository = snapshot::Repository::with_store(Arc::new(store), &settings, ClusterId(0), env);
+        let settings = repository::Config::default();
+        let mut repository =
+            repository::Repository::with_store(Arc::new(store), &settings, ClusterId(0), env);
         if security.is_some() {
-            let keys = snapshot::Keys::Decrypt(Keyring::load(Path::new(security::KEYRING))?);
+            let keys = repository::Keys::Decrypt(Keyring::load(Path::new(security::KEYRING))?);
             repository = repository.with_keys(keys).requiring_encryption(true);
         }
         Ok(RepositoryAccess {

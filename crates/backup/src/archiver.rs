@@ -24,7 +24,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use proto::peer::{ArchivedLog, NodeReport, StatusAsk};
 use raft::LogHold;
-use snapshot::Permits;
+use repository::Permits;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use types::epoch::LOG_ARCHIVE_SINCE;

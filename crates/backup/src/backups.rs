@@ -29,8 +29,8 @@ use proto::v1::backups_server::{self, BackupsServer};
 use proto::v1::groups_server::Groups;
 use proto::v1::operations_server::Operations;
 use proto::v1::services_server::Services;
+use repository::{BackupManifest, BackupName, BackupSource, PartId, Permits, Repository};
 use service_machine::group::BACKUP_OPERATION;
-use snapshot::{BackupManifest, BackupName, BackupSource, PartId, Permits, Repository};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -171,7 +171,7 @@ impl Backups {
     ) -> Result<T, Status>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, snapshot::Error>> + Send + 'static,
+        F: Future<Output = Result<T, repository::Error>> + Send + 'static,
     {
         self.snapshotter()?
             .with_repository(work)
@@ -183,7 +183,7 @@ impl Backups {
     async fn query<T, F>(&self, work: impl FnOnce(Repository) -> F + Send + 'static) -> Result<T, Status>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, snapshot::Error>> + Send + 'static,
+        F: Future<Output = Result<T, repository::Error>> + Send + 'static,
     {
         self.snapshotter()?
             .query_repository(work)

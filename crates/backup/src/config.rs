@@ -1,11 +1,11 @@
 //! The `[snapshots]` configuration section. Repository settings that it does not expose keep the defaults of
-//! [`snapshot::Config`].
+//! [`repository::Config`].
 
 use std::path::Path;
 
 use node::Config;
+use repository::{PermitBounds, Retention};
 use serde::{Deserialize, Serialize};
-use snapshot::{PermitBounds, Retention};
 use types::limits;
 
 /// The `[snapshots]` section: where snapshots are stored and which resources they may use.
@@ -62,7 +62,7 @@ pub struct SnapshotsConfig {
 
 impl Default for SnapshotsConfig {
     fn default() -> SnapshotsConfig {
-        let defaults = snapshot::Config::default();
+        let defaults = repository::Config::default();
         SnapshotsConfig {
             repository: String::new(),
             exports_min: defaults.export.min,
@@ -123,14 +123,14 @@ impl SnapshotsConfig {
 }
 
 /// Returns the repository configuration for a node with these settings, or `None` if it takes no snapshots.
-pub fn repository_config(config: &Config, settings: &SnapshotsConfig) -> Option<snapshot::Config> {
+pub fn repository_config(config: &Config, settings: &SnapshotsConfig) -> Option<repository::Config> {
     let url = match settings.repository.as_str() {
         "" => default_repository_url(config)?,
         // No object store reads a query or a fragment. One may hold a token, and errors and responses quote the URL.
         url => url.split(['?', '#']).next().unwrap_or(url).to_owned(),
     };
     let bounds = |min, max| PermitBounds { min, max };
-    Some(snapshot::Config {
+    Some(repository::Config {
         url,
         export: bounds(settings.exports_min, settings.exports_max),
         upload: bounds(settings.uploads_min, settings.uploads_max),
@@ -139,7 +139,7 @@ pub fn repository_config(config: &Config, settings: &SnapshotsConfig) -> Option<
             ..Retention::default()
         },
         retry_budget_ms: settings.retry_budget_ms,
-        ..snapshot::Config::default()
+        ..repository::Config::default()
     })
 }
 

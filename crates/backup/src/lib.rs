@@ -8,7 +8,7 @@
 //! - `access`: copies the users, roles and secrets of a restored namespace.
 //! - `backups`: the `holdfast.v1.Backups` API, for the data of services.
 //!
-//! The repository format and its permits are in crate `snapshot`.
+//! The repository format and its permits are in crate `repository`.
 
 mod access;
 mod archiver;
@@ -31,8 +31,8 @@ use futures::future::BoxFuture;
 use machine::{Effect, Outcome};
 use node::{Core, Hooks, Registry, ServerError, StateSource, TransferThrottle};
 use proto::peer::{NodeReport, StatusAsk};
+pub use repository::Store;
 use service_machine::guard::Initiator;
-pub use snapshot::Store;
 use storage::IncomingCheckpoint;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

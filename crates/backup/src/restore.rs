@@ -43,7 +43,7 @@ use types::{ClusterId, PartitionId};
 pub(crate) use namespace::fetch;
 pub use namespace::{DesiredService, FetchedNamespace};
 pub(crate) use replay::Workspace;
-pub use snapshot::{Cause, Keys};
+pub use repository::{Cause, Keys};
 pub use source::{NamespaceLocation, NamespaceRevision, RestoreSource, SetContents, SetSelector};
 pub(crate) use timeline::{Timeline, Window, covered_until_ms, owners};
 pub use timeline::{first_second_ms, last_second_ms};
@@ -56,7 +56,7 @@ use partition::ClusterRestore;
 pub enum RestoreError {
     /// A repository request failed for a reason unrelated to the set.
     #[error(transparent)]
-    Repository(#[from] snapshot::Error),
+    Repository(#[from] repository::Error),
     /// The repository holds several clusters, and none was selected.
     #[error("{url} has snapshots of {} clusters: {}", found.len(), join_ids(found))]
     AmbiguousCluster {
@@ -75,7 +75,7 @@ pub enum RestoreError {
     },
     /// The archived log is corrupt, or needs a newer build.
     #[error("cannot replay the log archive")]
-    Archive(#[source] snapshot::Error),
+    Archive(#[source] repository::Error),
     /// The set is corrupt, incomplete or in an unsupported format.
     #[error("set {set} cannot be restored")]
     UnusableSet {
@@ -84,7 +84,7 @@ pub enum RestoreError {
         /// The newest older set that appears to be complete.
         before: Option<u64>,
         /// The cause, which names the affected object.
-        source: snapshot::Error,
+        source: repository::Error,
     },
     /// The log archive does not cover the requested time or revision.
     #[error("{requested} cannot be restored; {}", describe_nearest(nearest))]

@@ -32,7 +32,7 @@ use env::Env;
 use node::{Config, Core};
 use parking_lot::Mutex;
 use proto::peer::SnapshotReport;
-use snapshot::{Cause, Error, HashCache, Keys, Repository, Scheduler, Store};
+use repository::{Cause, Error, HashCache, Keys, Repository, Scheduler, Store};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
@@ -59,7 +59,7 @@ const QUERY_RETRY_BUDGET_MS: u64 = 1000;
 
 /// Takes this node's snapshots and provides access to the repository.
 pub struct Snapshotter {
-    settings: snapshot::Config,
+    settings: repository::Config,
     /// Has the keyring in use, which changes without a restart.
     auth: Weak<auth::Store>,
     encrypts: bool,
@@ -134,7 +134,7 @@ impl Snapshotter {
     }
 
     /// Returns the repository configuration.
-    pub fn settings(&self) -> &snapshot::Config {
+    pub fn settings(&self) -> &repository::Config {
         &self.settings
     }
 
@@ -144,7 +144,7 @@ impl Snapshotter {
     }
 
     /// Returns the repository's request counters, which are zero until it has been opened.
-    pub fn counts(&self) -> snapshot::RequestCounts {
+    pub fn counts(&self) -> repository::RequestCounts {
         self.repository.get().map(Repository::counts).unwrap_or_default()
     }
 
@@ -224,7 +224,7 @@ impl Snapshotter {
         }
         // Concurrent callers open it independently. If they queued, then during an outage each would start
         // its own retry budget only after the previous caller had failed.
-        let settings = snapshot::Config {
+        let settings = repository::Config {
             retry_budget_ms,
             ..self.settings.clone()
         };
@@ -259,7 +259,7 @@ impl Snapshotter {
         Err(Error::new("write to", "the repository", Cause::Invalid(text)))
     }
 
-    async fn prepare(&self, settings: &snapshot::Config) -> Result<Repository, Error> {
+    async fn prepare(&self, settings: &repository::Config) -> Result<Repository, Error> {
         match &self.store {
             Some(store) => {
                 Repository::prepare_with_store(store.clone(), settings, self.cluster, &self.env).await

@@ -5,8 +5,8 @@ use tonic::{Code, Status};
 use crate::restore::RestoreError;
 
 /// Converts a repository error to a gRPC status.
-pub fn repository_status(error: snapshot::Error) -> Status {
-    use snapshot::Cause as C;
+pub fn repository_status(error: repository::Error) -> Status {
+    use repository::Cause as C;
     let code = match &error.cause {
         C::Credentials => Code::PermissionDenied,
         // The outcome is unknown: the request may have taken effect.

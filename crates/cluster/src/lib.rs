@@ -1,6 +1,7 @@
 //! Cluster management: the `holdfast.v1.Cluster` service, and the reconcilers behind it. The leader of each
-//! partition changes its Raft membership, compares its replicas and moves its slots. The leader of the meta partition plans
-//! the placement of replicas and leaders, decides on splits and merges, and raises the cluster version. Every node scrubs its own stores.
+//! partition changes its Raft membership, compares its replicas, moves its slots, expires its leases and compacts its
+//! history. The leader of the meta partition plans the placement of replicas and leaders, decides on splits and merges,
+//! and raises the cluster version. Every node scrubs its own stores.
 //!
 //! Each reconcile pass starts from the cluster map and the observed state, so nothing here must survive a
 //! restart.
@@ -8,6 +9,7 @@
 mod balancer;
 mod consistency;
 mod diagnostics;
+mod housekeeping;
 mod membership;
 mod moves;
 mod observe;
@@ -24,6 +26,7 @@ use node::Registry;
 pub use balancer::BalancerConfig;
 use consistency::compare;
 pub use diagnostics::register_diagnostics;
+pub use housekeeping::register_housekeeping;
 pub use observe::observed;
 use placement::{LeaderMove, balance_once};
 pub use service::namespace::namespace_stats;

@@ -7,18 +7,15 @@ use machine::extension::{Extension, ExtensionCommand, QueryExtension};
 use machine::invariant::Violations;
 use machine::outcome::{CommandResult, RefusalKind};
 use machine::record::{Space, encode};
-use machine::{Machine, View, ViewError};
+use machine::{View, ViewError};
 use prost::Message;
 use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE};
 
 use crate::command::{EntityChange, EntityCommand, Update};
 use crate::query::EntityQuery;
 
-/// The whole state machine, as controllers run it: the core, services and entities.
-pub const MACHINE: Machine = Machine {
-    entities: Some(&Entities),
-    ..service_machine::MACHINE
-};
+/// The handler of entities' commands and queries, for [`machine::Machine::entities`].
+pub const EXTENSION: &dyn QueryExtension = &Entities;
 
 #[derive(Debug)]
 struct Entities;

@@ -30,7 +30,7 @@ pub use command::{
     EntityCommand, Failure, Heartbeat, Import, ImportedRecord, InvocationStart, InvocationUpdate, Manage,
     ManageKind, Response, Update, UpdateResult, UpdateStatus, Wake,
 };
-pub use extension::MACHINE;
+pub use extension::EXTENSION;
 pub use journal::{Cancellation, Invocation, Retry, Step, StepKind, StepRef, Wait};
 pub use query::{
     EntityQuery, EntityQueryKind, EntityQueryResult, Journal, List, Load, LoadOne, Loaded, NamedEntity,

@@ -1,5 +1,5 @@
 //! etcd's `Lease` service. It has no timers: deadlines use the partition's replicated clock, and the
-//! `housekeeping` crate expires leases. See `docs/design/leases.md`.
+//! `cluster` crate expires leases. See `docs/design/leases.md`.
 
 use std::pin::Pin;
 use std::sync::Arc;

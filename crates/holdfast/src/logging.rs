@@ -8,6 +8,14 @@ use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
+/// The log targets of released builds whose code has moved, each with its current name.
+const RENAMED_TARGETS: [(&str, &str); 4] = [
+    ("server::request", "node::request"),
+    ("snapshot", "repository"),
+    ("entities", "entity_service"),
+    ("housekeeping", "cluster::housekeeping"),
+];
+
 /// Installs the global log subscriber, and logs which environment variables are ignored.
 pub fn start(config: &LogConfig) -> Result {
     let filter = filter(&config.level).map_err(|error| Failure::usage(format!("log.level: {error}")))?;
@@ -76,26 +84,28 @@ fn directives(level: &str) -> String {
             format!("{level},openraft=error,object_store=warn,{repeated}")
         }
         "debug" => "debug,openraft=info,h2=info,hyper=info,tower=info".to_owned(),
-        other => other.split(',').map(expand_server).collect::<Vec<_>>().join(","),
+        other => other.split(',').map(expand_target).collect::<Vec<_>>().join(","),
     }
 }
 
-/// Applies a directive for the target `server` to the crates that make up the controller, and one for
-/// `server::request` to `node::request`. Returns other directives unchanged.
-fn expand_server(directive: &str) -> String {
+/// Applies a directive for the target `server` to the crates that make up the controller, and one for a renamed target
+/// to its current name. Returns other directives unchanged.
+fn expand_target(directive: &str) -> String {
     let trimmed = directive.trim();
     let (target, rest) = trimmed.split_at(trimmed.find(['=', '[']).unwrap_or(trimmed.len()));
-    match target {
-        "server" => {
-            let targets = server::LOG_TARGETS.into_iter().chain(["server"]);
-            targets
-                .map(|target| format!("{target}{rest}"))
-                .collect::<Vec<_>>()
-                .join(",")
-        }
-        "server::request" => format!("node::request{rest}"),
-        _ => directive.to_owned(),
+    if target == "server" {
+        let targets = server::LOG_TARGETS.into_iter().chain(["server"]);
+        let directives: Vec<String> = targets.map(|target| format!("{target}{rest}")).collect();
+        return directives.join(",");
     }
+    for (released, current) in RENAMED_TARGETS {
+        if let Some(module) = target.strip_prefix(released)
+            && (module.is_empty() || module.starts_with("::"))
+        {
+            return format!("{current}{module}{rest}");
+        }
+    }
+    directive.to_owned()
 }
 
 /// Logs a panic and aborts. A panic means a broken invariant, and peers handle a dead node better than one
@@ -149,6 +159,17 @@ mod tests {
         }
         assert!(filter("server=debug,server::request=trace").is_ok());
     }
+
+    #[test]
+    fn released_targets_select_the_code_that_has_moved() {
+        assert_eq!(
+            directives(
+                "snapshot=debug,snapshot::fetch[a]=off,entities=info,housekeeping=trace,snapshots=info"
+            ),
+            "repository=debug,repository::fetch[a]=off,entity_service=info,cluster::housekeeping=trace,snapshots=info"
+        );
+    }
+
     #[test]
     fn plain_levels_silence_openraft_warnings() {
         for (level, expected) in [("warn", false), ("info", false), ("openraft=warn", true)] {

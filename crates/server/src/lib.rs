@@ -14,15 +14,14 @@ use node::{Core, Host, Registry, StartError};
 pub use config::Config;
 
 /// The crates whose log targets a `server=LEVEL` directive selects.
-pub const LOG_TARGETS: [&str; 9] = [
+pub const LOG_TARGETS: [&str; 8] = [
     "node",
     "auth",
     "watch",
     "etcd",
     "cluster",
-    "housekeeping",
     "orchestrator",
-    "entities",
+    "entity_service",
     "backup",
 ];
 
@@ -38,8 +37,8 @@ fn register(
     etcd::register(registry, &hub);
     cluster::register(registry, &config.balancer);
     cluster::register_diagnostics(registry, config.to_redacted_toml());
-    housekeeping::register(registry);
-    entities::register(registry);
+    cluster::register_housekeeping(registry);
+    entity_service::register(registry);
     console::register(registry, &config.console, &authorizer);
     let services = orchestrator::register(registry, &hub, &authorizer);
     register_backup(registry, config, authorizer.store(), repository, &services)
@@ -137,7 +136,7 @@ impl Controller {
             let features =
                 |registry: &mut Registry<'_>| snapshotter = register(registry, &config, repository);
             let node =
-                node::Node::start(config.kernel(), host, entity_machine::MACHINE, Box::new(features)).await?;
+                node::Node::start(config.kernel(), host, state_machine::MACHINE, Box::new(features)).await?;
             Ok(Controller { node, snapshotter })
         })
     }

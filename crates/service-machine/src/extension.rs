@@ -12,9 +12,12 @@ use prost::Message;
 
 use crate::command::{Change, ServiceCommand};
 
-/// The core with services, but without entities.
+/// The handler of services' commands, for [`Machine::services`].
+pub const EXTENSION: &dyn Extension = &Services;
+
+/// The core with services, but without entities, for tests. Controllers run the machine of crate `state-machine`.
 pub const MACHINE: Machine = Machine {
-    services: Some(&Services),
+    services: Some(EXTENSION),
     ..Machine::CORE
 };
 

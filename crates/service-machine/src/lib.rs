@@ -39,7 +39,7 @@ pub mod volume;
 pub mod workload;
 
 pub use command::{Change, GroupStep, Reconcile, ServiceCommand, Step};
-pub use extension::MACHINE;
+pub use extension::{EXTENSION, MACHINE};
 pub use group::{Group, GroupId};
 pub use job::{Job, JobState};
 pub use load::Load;

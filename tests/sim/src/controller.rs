@@ -249,7 +249,7 @@ impl Controller {
         let repository = self
             .repository_link
             .clone()
-            .map(|link| Arc::new(link) as snapshot::Store);
+            .map(|link| Arc::new(link) as repository::Store);
         let node = match server::Controller::start_on(config, host, repository).await {
             Ok(node) => node,
             Err(error) => {

@@ -148,9 +148,9 @@ impl RepositoryLink {
 
     /// Returns direct access to the published snapshots, bypassing the cluster.
     pub fn direct_access(&self, env: &Env) -> RepositoryAccess {
-        let settings = snapshot::Config::default();
+        let settings = repository::Config::default();
         let repository =
-            snapshot::Repository::with_store(Arc::new(self.clone()), &settings, ClusterId(0), env);
+            repository::Repository::with_store(Arc::new(self.clone()), &settings, ClusterId(0), env);
         RepositoryAccess {
             repository: repository.clone(),
             stores: MemoryDisk::new().stores(),

@@ -9,6 +9,7 @@ pub const PURE_CRATES: &[&str] = &[
     "machine",
     "service-machine",
     "entity-machine",
+    "state-machine",
     "planner",
     "checker",
 ];

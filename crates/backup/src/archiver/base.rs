@@ -9,7 +9,7 @@ use std::time::Duration;
 use machine::record::meta::Change;
 use machine::record::snapshot::{self as records, Begin, Label, RequestedPartition};
 use node::{Core, meta_command};
-use snapshot::{Error, Repository};
+use repository::{Error, Repository};
 use tokio::time::{Instant, sleep};
 use types::PartitionId;
 use types::limits::CLOCK_SKEW_MS;

@@ -3,7 +3,7 @@
 use auth::Call;
 use machine::record::meta::service_space;
 use proto::v1;
-use snapshot::{Archive, BackupSource, PartId, Repository};
+use repository::{Archive, BackupSource, PartId, Repository};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use types::limits::ARCHIVE_FILE_BYTES;

@@ -2,8 +2,8 @@
 
 use auth::{Call, Permission, Requirement, Resource, Verb};
 use proto::v1;
+use repository::{BackupName, PartId};
 use service_machine::workload::hook;
-use snapshot::{BackupName, PartId};
 use tonic::{Request, Status};
 
 use super::{Backups, unless_not_found};

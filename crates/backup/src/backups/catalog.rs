@@ -7,7 +7,7 @@ use std::sync::Arc;
 use machine::record::meta::DEFAULT_NAMESPACE;
 use prost::Message;
 use proto::v1;
-use snapshot::{Archive, BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
+use repository::{Archive, BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
 use tonic::Status;
 
 use super::{Backups, parse_source, retention};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::record::meta::service_space;
-use snapshot::{Archive, BackupManifest, BackupName, BackupSource, PartId, Repository};
+use repository::{Archive, BackupManifest, BackupName, BackupSource, PartId, Repository};
 use tonic::Status;
 use types::PartitionId;
 

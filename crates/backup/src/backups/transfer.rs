@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt, stream};
 use machine::record::snapshot as records;
 use node::rpc::RpcStream;
 use proto::v1;
-use snapshot::{
+use repository::{
     Archive, BackupName, PartId, PartReader, PartWriter, Permit, Priority, QueuePosition, Repository,
 };
 use tokio::sync::mpsc;

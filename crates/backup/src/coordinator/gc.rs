@@ -8,7 +8,7 @@ use std::time::Duration;
 use machine::record::snapshot::{self as records, Schedule};
 use machine::{View, ViewError};
 use node::Core;
-use snapshot::{Cause, Error, Repository, Retention, SnapshotId, SweepReport};
+use repository::{Cause, Error, Repository, Retention, SnapshotId, SweepReport};
 use types::PartitionId;
 
 use crate::snapshotter::Snapshotter;

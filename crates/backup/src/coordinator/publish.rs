@@ -28,7 +28,7 @@ use bytes::Bytes;
 use machine::record::snapshot::{self as records, Finish, Job, JobState, Part, Snapshots};
 use machine::{View, ViewError};
 use node::Core;
-use snapshot::{Cause, SetIntent, SetManifest, SetMember, SnapshotId};
+use repository::{Cause, SetIntent, SetManifest, SetMember, SnapshotId};
 use tokio::time::timeout;
 use types::PartitionId;
 use types::epoch::EARLY_SET_INTENTS_SINCE;

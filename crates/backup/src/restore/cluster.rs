@@ -14,7 +14,7 @@ use node::lifecycle::open_stores;
 use node::{Host, StartError};
 use proto::peer;
 use raft::GroupBootstrap;
-use snapshot::{Permits, Repository};
+use repository::{Permits, Repository};
 use storage::{AppliedPosition, PartitionStore, Stores};
 use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
 

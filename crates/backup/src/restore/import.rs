@@ -171,7 +171,7 @@ fn apply(view: &dyn View, command: Command) -> io::Result<Vec<machine::Change>> 
         term: FIRST_LOG_ID.term,
         index: FIRST_LOG_ID.index,
     };
-    let outcome = entity_machine::MACHINE
+    let outcome = state_machine::MACHINE
         .apply(view, position, &batch)
         .map_err(io::Error::other)?;
     match &outcome.replies[0].result {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
-use snapshot::{Cause, Manifest, Permits, QueuePosition, Sink, SnapshotId};
+use repository::{Cause, Manifest, Permits, QueuePosition, Sink, SnapshotId};
 use storage::{AppliedPosition, IncomingCheckpoint, PartitionStore, ScratchState};
 use types::PartitionId;
 

@@ -33,7 +33,7 @@ use machine::{Change, View};
 use node::Host;
 use node::identity::{Identity, IdentityError};
 use proto::peer;
-use snapshot::{Keys, Manifest, SnapshotId};
+use repository::{Keys, Manifest, SnapshotId};
 use storage::{AppliedPosition, PartitionStore};
 use types::epoch::CLUSTER_VERSION;
 use types::{ClusterId, PartitionId};

@@ -13,8 +13,8 @@ use machine::record::state;
 use machine::{ApplyError, Batch, LogPosition, Outcome, View, ViewError};
 use prost::Message;
 use proto::peer;
-use snapshot::log_archive::{ListedSegment, Segment};
-use snapshot::{Cause, Error, Permits, QueuePosition};
+use repository::log_archive::{ListedSegment, Segment};
+use repository::{Cause, Error, Permits, QueuePosition};
 use storage::{IncomingCheckpoint, ScratchState};
 use types::{PartitionId, limits};
 
@@ -229,7 +229,7 @@ impl<O: Observer> Replay<O> {
             index: id.index,
         };
         let apply = |batch: &Batch| {
-            let outcome = entity_machine::MACHINE.apply_watched(&*self.records, position, batch, &|_| false);
+            let outcome = state_machine::MACHINE.apply_watched(&*self.records, position, batch, &|_| false);
             outcome.map_err(|error| match error {
                 ApplyError::View(error) => view_error(error),
                 unsupported @ ApplyError::Unsupported(_) => invalid_data(unsupported),

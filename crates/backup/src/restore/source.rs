@@ -10,8 +10,8 @@ use env::Env;
 use futures::{StreamExt, stream};
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, Namespace, service_of};
+use repository::{CatalogEntry, Cause, Error, Keys, Manifest, Repository, SetId, SetManifest, SnapshotId};
 use serde::Serialize;
-use snapshot::{CatalogEntry, Cause, Error, Keys, Manifest, Repository, SetId, SetManifest, SnapshotId};
 use types::epoch::{AUTH_SINCE, CLUSTER_VERSION};
 use types::{ClusterId, NamespaceId, PartitionId, Slot, SnapshotSetId, limits};
 
@@ -129,9 +129,9 @@ impl RestoreSource {
             let text = "the URL must not contain credentials; set them in the environment";
             return Err(Error::new("open", "the repository", Cause::Invalid(text.to_owned())).into());
         }
-        let config = snapshot::Config {
+        let config = repository::Config {
             url: url.to_owned(),
-            ..snapshot::Config::default()
+            ..repository::Config::default()
         };
         let all = Repository::open(&config, ClusterId::default(), env)
             .await?

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use machine::record::meta::ClusterMap;
-use snapshot::log_archive::LogArchive;
-use snapshot::{Cause, Error, Repository, SetManifest};
+use repository::log_archive::LogArchive;
+use repository::{Cause, Error, Repository, SetManifest};
 use types::PartitionId;
 
 use super::RestoreError;

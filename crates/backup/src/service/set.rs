@@ -8,7 +8,7 @@ use machine::record::snapshot as records;
 use node::Core;
 use node::status::after_write;
 use proto::v1;
-use snapshot::{
+use repository::{
     CatalogEntry, Cause, Error, Manifest, Repository, RetentionCandidate, SetId, SetManifest, SetMember,
     SweepReport,
 };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::v1;
-use snapshot::{Cause, Error, Repository};
+use repository::{Cause, Error, Repository};
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tonic::Status;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use node::Core;
 use proto::v1;
-use snapshot::{Cause, Error, Permits, QueuePosition, Repository, SetMember, SnapshotId};
+use repository::{Cause, Error, Permits, QueuePosition, Repository, SetMember, SnapshotId};
 use tokio::time::sleep;
 use tonic::Status;
 use types::PartitionId;

@@ -13,7 +13,7 @@ use machine::record::snapshot::{Failure, FailureCause, Taken};
 use machine::record::{kv, state};
 use node::Core;
 use node::disk_guard::DiskGuard;
-use snapshot::{Cause, Error, Manifest, Progress, QueuePosition, Revision, Stage, Upload};
+use repository::{Cause, Error, Manifest, Progress, QueuePosition, Revision, Stage, Upload};
 use storage::{Checkpoint, PartitionStore};
 use telemetry::Span;
 use types::PartitionId;

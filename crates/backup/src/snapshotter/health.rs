@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use env::Env;
 use node::Config;
-use snapshot::{Cause, Error, Repository};
+use repository::{Cause, Error, Repository};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use types::ClusterId;
 
@@ -156,15 +156,15 @@ impl Snapshotter {
     }
 }
 
-fn with_timeout(settings: &snapshot::Config, timeout_ms: u64) -> snapshot::Config {
-    snapshot::Config {
+fn with_timeout(settings: &repository::Config, timeout_ms: u64) -> repository::Config {
+    repository::Config {
         request_ms: timeout_ms,
         retry_budget_ms: timeout_ms,
         ..settings.clone()
     }
 }
 
-fn describe_failure(settings: &snapshot::Config, error: &Error) -> String {
+fn describe_failure(settings: &repository::Config, error: &Error) -> String {
     format!("{} cannot be used: {}", settings.url, error.reason())
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use machine::record::state;
 use machine::{View, ViewError};
-use snapshot::Manifest;
+use repository::Manifest;
 use storage::{Checkpoint, IncomingCheckpoint};
 use types::epoch::SNAPSHOT_HASH_CHECK_SINCE;
 

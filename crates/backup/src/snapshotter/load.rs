@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use node::Core;
-use snapshot::LoadSample;
+use repository::LoadSample;
 use storage::LogStats;
 
 use super::Snapshotter;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::peer::{AttemptTimes, SnapshotReport};
-use snapshot::{Progress, Stage};
+use repository::{Progress, Stage};
 use tokio::time::Instant;
 use tracing::Span;
 use types::PartitionId;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use machine::record::snapshot::latest_of;
 use node::{Core, TransferThrottle};
 use raft::SnapshotOffer;
-use snapshot::{Error, Permits, QueuePosition, Repository, SnapshotId};
+use repository::{Error, Permits, QueuePosition, Repository, SnapshotId};
 use storage::IncomingCheckpoint;
 use types::PartitionId;
 

@@ -25,7 +25,7 @@ use futures::future::OptionFuture;
 use machine::record::meta::Change;
 use machine::record::snapshot::{self as records, AttemptReport, Cause, Outcome, Report, Task};
 use node::{Core, ServerError, meta_command};
-use snapshot::{Priority, QueuePosition};
+use repository::{Priority, QueuePosition};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

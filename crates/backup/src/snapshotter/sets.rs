@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use snapshot::{CatalogEntry, Error, Repository, SetId, SetManifest};
+use repository::{CatalogEntry, Error, Repository, SetId, SetManifest};
 
 /// Returns all sets, newest first. Of sets that were published concurrently under the same number, only one
 /// is returned, preferably a readable one.

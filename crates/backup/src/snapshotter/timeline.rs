@@ -1,7 +1,7 @@
 //! The times of this node's recent attempts, and its permits, for `Statistics.GetSnapshotActivity`.
 
 use proto::peer::{NodeReport, PermitReport};
-use snapshot::Permits;
+use repository::Permits;
 
 use super::Snapshotter;
 

@@ -16,6 +16,11 @@ use machine::view::View;
 use service_machine::command::Apply;
 use service_machine::{Change, Spec};
 
+const MACHINE: machine::Machine = machine::Machine {
+    entities: Some(EXTENSION),
+    ..service_machine::MACHINE
+};
+
 /// A replica with an application, whose only shard member 1 owns at epoch 1.
 struct App(Replica);
 
@@ -80,7 +85,7 @@ impl App {
     fn new() -> App {
         let mut replica = Replica {
             clock_ms: 1000,
-            ..Replica::new(crate::MACHINE)
+            ..Replica::new(MACHINE)
         };
         for body in [
             apply(Some(EntityOptions::default())),
@@ -183,7 +188,7 @@ impl App {
     fn restored(&self) -> App {
         let mut target = App(Replica {
             clock_ms: 50,
-            ..Replica::new(crate::MACHINE)
+            ..Replica::new(MACHINE)
         });
         target.0.execute(apply(Some(EntityOptions::default())));
         let mut previous = None;
@@ -440,7 +445,7 @@ fn import_copies_entities_and_keeps_the_time_until_a_timer() {
     source.wait(2000);
     let mut target = App(Replica {
         clock_ms: 50,
-        ..Replica::new(crate::MACHINE)
+        ..Replica::new(MACHINE)
     });
     target.0.execute(apply(Some(EntityOptions::default())));
     let mut step = read::export(&source.0.view, SPACE, None).expect("memory");

@@ -80,7 +80,7 @@ fn finish_and_install(store: &dyn PartitionStore, mut incoming: Box<dyn Incoming
     let _ = machine::record::meta::read(&*view);
     // Inconsistent records are out of scope: using them would violate an invariant, so the process stops by
     // design.
-    if entity_machine::MACHINE
+    if state_machine::MACHINE
         .check(&*view)
         .is_ok_and(|violations| violations.is_empty())
     {
@@ -96,7 +96,7 @@ fn exercise(view: &dyn View) {
         assert!(result.result.is_some());
     }
     let batch = fixture::batch(vec![fixture::command(fixture::put("a", "1", 0))]);
-    let applied = entity_machine::MACHINE.apply(view, machine::LogPosition::default(), &batch);
+    let applied = state_machine::MACHINE.apply(view, machine::LogPosition::default(), &batch);
     assert!(
         !matches!(applied, Err(machine::ApplyError::View(_))),
         "{applied:?}"

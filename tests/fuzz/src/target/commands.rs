@@ -40,9 +40,9 @@ pub fn run(bytes: &[u8]) {
         term: 2,
         index: fixture::INDEX + 1,
     };
-    let outcome = entity_machine::MACHINE.apply(&view, stamp, &batch);
+    let outcome = state_machine::MACHINE.apply(&view, stamp, &batch);
     assert_eq!(
-        entity_machine::MACHINE.apply(&view, stamp, &batch),
+        state_machine::MACHINE.apply(&view, stamp, &batch),
         outcome,
         "not deterministic"
     );
@@ -62,7 +62,7 @@ pub fn run(bytes: &[u8]) {
                     || batch
                         .commands
                         .iter()
-                        .any(|command| entity_machine::MACHINE.properties(command).is_none())
+                        .any(|command| state_machine::MACHINE.properties(command).is_none())
             );
         }
         Err(ApplyError::View(error)) => panic!("cannot read the in-memory state: {error}"),

@@ -62,7 +62,7 @@ fn apply(view: &mut MemView, body: Body) {
         commands: vec![command],
         ..Batch::default()
     };
-    let outcome = entity_machine::MACHINE
+    let outcome = state_machine::MACHINE
         .apply(view, LogPosition::default(), &batch)
         .expect("in-memory view");
     let result = &outcome.replies[0].result;
@@ -107,7 +107,7 @@ pub fn run(bytes: &[u8]) {
         );
     }
     assert_eq!(
-        entity_machine::MACHINE.check(&view).expect("in-memory view"),
+        state_machine::MACHINE.check(&view).expect("in-memory view"),
         [""; 0]
     );
 }

@@ -144,7 +144,7 @@ pub fn history() -> Vec<Batch> {
 
 /// Applies one log entry.
 pub fn apply(view: &mut MemView, index: u64, batch: &Batch) -> Result<Outcome, machine::ApplyError> {
-    let outcome = entity_machine::MACHINE.apply(view, LogPosition { term: 2, index }, batch)?;
+    let outcome = state_machine::MACHINE.apply(view, LogPosition { term: 2, index }, batch)?;
     view.commit(&outcome.changes);
     Ok(outcome)
 }
@@ -165,7 +165,7 @@ pub fn view() -> &'static MemView {
 
 /// Asserts that the state machine's invariants hold.
 pub fn assert_invariants(view: &MemView) {
-    let violations = entity_machine::MACHINE
+    let violations = state_machine::MACHINE
         .check(view)
         .expect("decode our own encoding");
     assert!(violations.is_empty(), "{violations:#?}");

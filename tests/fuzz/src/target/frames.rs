@@ -85,7 +85,7 @@ fn check_frame(frame: Frame) {
         Ok(Kind::SharedHeartbeats) => ignore(decode::<peer::SharedHeartbeats>(body)),
         Ok(Kind::QueryVotes) => ignore(decode::<peer::VoteQueries>(body)),
         Ok(Kind::Propose) => {
-            ignore(decode::<Command>(body).map(|command| entity_machine::MACHINE.properties(&command)))
+            ignore(decode::<Command>(body).map(|command| state_machine::MACHINE.properties(&command)))
         }
         Ok(Kind::Query) => {
             if let Some(request) = decode::<peer::QueryRequest>(body) {

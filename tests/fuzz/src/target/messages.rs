@@ -128,7 +128,7 @@ fn native(selector: u8, bytes: &[u8]) {
         4 => drop(decode::<v1::MoveReplicaRequest>(bytes)),
         5 => drop(decode::<v1::PutNamespaceRequest>(bytes)),
         6 => drop(decode::<v1::CheckConsistencyRequest>(bytes)),
-        _ => drop(decode::<Command>(bytes).map(|command| entity_machine::MACHINE.properties(&command))),
+        _ => drop(decode::<Command>(bytes).map(|command| state_machine::MACHINE.properties(&command))),
     }
 }
 

@@ -15,9 +15,9 @@ pub fn run(bytes: &[u8]) {
         return;
     };
     let view = fixture::view();
-    let result = entity_machine::MACHINE.query(view, &query, &Default::default());
+    let result = state_machine::MACHINE.query(view, &query, &Default::default());
     assert_eq!(
-        entity_machine::MACHINE.query(view, &query, &Default::default()),
+        state_machine::MACHINE.query(view, &query, &Default::default()),
         result,
         "not deterministic"
     );

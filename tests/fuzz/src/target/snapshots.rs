@@ -11,8 +11,8 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use prost::Message;
-use snapshot::envelope::{self, Kind};
-use snapshot::{
+use repository::envelope::{self, Kind};
+use repository::{
     CondemnedList, Config, File, FileId, Hash, Intent, Manifest, Permits, QueuePosition, Repository,
     Revision, SetId, SetManifest, SetMember, Sink, SnapshotId,
 };

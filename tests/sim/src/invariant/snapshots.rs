@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use snapshot::envelope::{self, HEADER_BYTES, Kind};
-use snapshot::{File, FileId, Manifest, SetManifest};
+use repository::envelope::{self, HEADER_BYTES, Kind};
+use repository::{File, FileId, Manifest, SetManifest};
 use types::PartitionId;
 
 use super::hashes::Hashes;

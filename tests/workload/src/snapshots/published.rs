@@ -12,7 +12,7 @@ use machine::query::{Query, QueryKind, QueryResult};
 use machine::record::{Space, session, snapshot as records, state};
 use machine::{View, ViewError, execute_query};
 use proto::v1;
-use snapshot::{Manifest, Permits, QueuePosition, Repository, SnapshotId};
+use repository::{Manifest, Permits, QueuePosition, Repository, SnapshotId};
 use storage::{IncomingCheckpoint, PartitionStores};
 use types::ReplicaId;
 

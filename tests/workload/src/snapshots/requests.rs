@@ -24,7 +24,7 @@ fn unknown(status: &Status) -> Outcome<()> {
     let message = status.message();
     // A repository that rejects the controller's credentials is an injected fault. It has the same code as a denial of
     // the client, which the recorder reports as a violation if the text starts with that code.
-    if code == Code::PermissionDenied && message.contains(&snapshot::Cause::Credentials.to_string()) {
+    if code == Code::PermissionDenied && message.contains(&repository::Cause::Credentials.to_string()) {
         return Outcome::Unknown(format!("repository: {message}"));
     }
     Outcome::Unknown(format!("{code:?}: {message}"))

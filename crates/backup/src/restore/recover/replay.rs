@@ -121,7 +121,7 @@ fn apply(records: &Overlay<'_>, id: &peer::LogId, batch: &Batch) -> io::Result<(
         term: id.term,
         index: id.index,
     };
-    let outcome = entity_machine::MACHINE
+    let outcome = state_machine::MACHINE
         .apply(records, position, batch)
         .map_err(|error| match error {
             ApplyError::View(error) => view_error(error),

@@ -144,7 +144,7 @@ async fn recover(root: &Path, recovery: &Recovery) -> (Arc<dyn PartitionStore>, 
         .map(|(id, replica)| partitions.open(id, replica).unwrap())
         .collect();
     for store in &stores {
-        assert_eq!(entity_machine::MACHINE.check(&*store.latest()).unwrap(), [""; 0]);
+        assert_eq!(state_machine::MACHINE.check(&*store.latest()).unwrap(), [""; 0]);
     }
     (stores[1].clone(), meta::read(&*stores[0].latest()).unwrap())
 }

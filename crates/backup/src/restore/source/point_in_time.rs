@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use snapshot::Repository;
-use snapshot::log_archive::ListedSegment;
+use repository::Repository;
+use repository::log_archive::ListedSegment;
 use types::{PartitionId, SnapshotSetId};
 
 use super::{RestoreSource, SetSelector};

@@ -1,7 +1,7 @@
 //! Tests of selecting a cluster and a set, and of the errors when that fails.
 
 use machine::record::meta::{Cluster, Partition};
-use snapshot::SetMember;
+use repository::SetMember;
 
 use super::*;
 use crate::snapshotter::encode_map;

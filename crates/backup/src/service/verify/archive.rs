@@ -1,8 +1,8 @@
 //! Verifies the archived log between a set and the next: the checksum of each segment, and that none is missing.
 
 use futures::{StreamExt, TryStreamExt, stream};
-use snapshot::log_archive::{ListedSegment, LogArchive};
-use snapshot::{Cause, Error, Permits, Repository, SetManifest};
+use repository::log_archive::{ListedSegment, LogArchive};
+use repository::{Cause, Error, Permits, Repository, SetManifest};
 use tokio::sync::OnceCell;
 use types::PartitionId;
 

@@ -6,7 +6,7 @@ use machine::record::kv;
 use machine::{Command, View, ViewError};
 use types::limits::COMPACT_STEP_RECORDS;
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Records in the smallest step. Deleting one costs as much as a put, and client requests wait during a step.
 const MIN_STEP_RECORDS: usize = 200;

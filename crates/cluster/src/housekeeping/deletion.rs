@@ -8,7 +8,7 @@ use machine::record::meta::NamespaceIds;
 use machine::record::{kv, state};
 use machine::{Command, View, ViewError};
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Returns a close command for each open key space in this partition whose namespace was deleted.
 pub(crate) fn missed(view: &dyn View, namespace_ids: &NamespaceIds) -> Result<Vec<Command>, ViewError> {

@@ -37,7 +37,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Registers the housekeeping task.
-pub fn register(registry: &mut Registry<'_>) {
+pub fn register_housekeeping(registry: &mut Registry<'_>) {
     registry.hooks(Arc::new(Wakeup(registry.core.cleanup_requested().clone())));
     registry.task(run(registry.core.clone()));
 }

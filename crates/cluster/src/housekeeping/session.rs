@@ -5,7 +5,7 @@ use machine::record::session;
 use machine::{Command, View, ViewError};
 use types::limits::SESSION_TTL_MS;
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Returns an expiry command for each key space that has idle sessions.
 pub(crate) fn expiries(view: &dyn View, clock_ms: u64) -> Result<Vec<Command>, ViewError> {

@@ -5,7 +5,7 @@ use machine::command::{Body, Tick};
 use machine::record::{Space, lease, snapshot, state};
 use machine::{Command, View, ViewError};
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Time after the last applied batch at which a tick is due, if the partition has leases.
 const LEASE_TICK_MS: u64 = 950;

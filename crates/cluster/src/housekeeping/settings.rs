@@ -9,7 +9,7 @@ use machine::record::{Space, kv};
 use machine::{Command, View, ViewError};
 use types::{NamespaceId, PartitionId, Slot};
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Key spaces with their settings from the cluster map.
 pub(crate) type SpaceSettings = Vec<(Space, NamespaceSettings)>;

@@ -5,7 +5,7 @@ use machine::outcome::Empty;
 use machine::record::kv;
 use machine::{Command, View, ViewError};
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Returns an abort command for each key space whose restore has stopped making progress.
 pub(crate) fn abort_abandoned(view: &dyn View, clock_ms: u64) -> Result<Vec<Command>, ViewError> {

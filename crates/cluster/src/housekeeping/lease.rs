@@ -13,7 +13,7 @@ use machine::{Command, View, ViewError};
 use node::Renewals;
 use types::limits::LEASES_PER_EXPIRY;
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Returns an expiry command for each overdue lease, up to [`LEASES_PER_EXPIRY`].
 pub(crate) fn expiries(view: &dyn View, clock_ms: u64) -> Result<Vec<Command>, ViewError> {

@@ -4,7 +4,7 @@ use machine::command::{Body, TransferClear, TransferCommand, TransferStep};
 use machine::record::{Space, ownership};
 use machine::{Command, View, ViewError};
 
-use crate::internal_command;
+use super::internal_command;
 
 /// Returns the next step, if any such records remain.
 pub(crate) fn clear_step(view: &dyn View, is_throttled: bool) -> Result<Option<Command>, ViewError> {
