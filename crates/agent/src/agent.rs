@@ -1,69 +1,78 @@
 //! The agent's event loop. It is the only code that mutates the agent's state or starts operations.
 //!
-//! Each iteration applies a batch of events (`events`), then reconciles affected services (`reconcile`).
-//! Driver calls run as background jobs (`job`) and report back as events, with at most one in flight per
-//! instance.
+//! Each iteration applies a batch of events, then reconciles the affected services (`reconcile`):
 //!
-//! Drivers are also polled for their instances, and a poll can race with a job. Polls and jobs are therefore
-//! stamped with the iteration counter, and a poll result is ignored for any instance whose job began or ended
-//! after the poll was sent.
+//! ```text
+//! events -> decide and reserve -> save the record -> start steps and tasks -> report
+//! ```
+//!
+//! Driver calls run as background jobs and report back as events, with at most one in flight per instance.
+//!
+//! [`Agent`] only routes events and orders the work of its parts. Each part keeps its own state private, and reads
+//! the [`HostState`]. The persisted records in that belong to [`Services`], which notices every change to them.
 
 mod admission;
+mod assignments;
 mod context;
+mod driver_set;
 mod events;
+mod host;
 mod job;
 mod leases;
+mod observations;
 mod reconcile;
 mod report;
 mod restarts;
 mod sandboxes;
 mod secrets;
+mod services;
 mod setup;
 mod shutdown;
+mod state;
 mod volumes;
 mod watchers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
-use holdfast_client::Client;
-use proto::driver::{Call, Draining, ListRequest, ListResponse, Start};
+use proto::driver::ListResponse;
 use proto::v1::HostHello;
 use proto::v1::to_host::What;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tonic::{Request, Status};
-use types::limits::HOST_LAUNCHES;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::artifact::Artifacts;
 use crate::backup::Transfer;
-use crate::command_runner::CommandRunner;
 use crate::config::Config;
-use crate::disk::PrepareError;
-use crate::drivers::{Backends, Drivers};
+use crate::drivers::Backends;
 use crate::environment::HostEnvironment;
 use crate::error::Error;
 use crate::exec::table;
-use crate::exec::watchdog::Watchdog;
-use crate::group::GroupStatus;
 use crate::links::{self, AttachedVolumes, ControllerLinks};
 use crate::monitor::{Monitor, StatusReports};
 use crate::probe::Readiness;
-use crate::sandbox::SandboxDriver;
-use crate::secrets::{SecretStore, SecretValues};
-use crate::service::{Instance, Service};
+use crate::secrets::SecretStore;
 use crate::start::StartId;
-use crate::step::{ObservedState, Step};
 use crate::store::{LoadedState, Store};
 use crate::task::ScopedTask;
 use crate::utilization;
+use assignments::Assignments;
+use driver_set::DriverSet;
+use events::{Event, EventSender, Jobs};
+use host::LocalHost;
+use job::StepRunner;
 use leases::Leases;
-use sandboxes::SandboxState;
+use observations::Observations;
+use report::Reporter;
+use restarts::Restarts;
+use sandboxes::Sandboxes;
+use secrets::Secrets;
+use services::Services;
 use setup::Setups;
-use volumes::{Measurement, Target, Volumes};
+use shutdown::Shutdown;
+use state::HostState;
+use volumes::Volumes;
 use watchers::Watchers;
 
 /// Capacity of the event queue, and the maximum number of events handled in one iteration.
@@ -74,91 +83,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before a failed step is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long an instance drains before it can count as idle. Load balancers learn of the drain independently
-/// of the agent, and may still be sending it requests.
-const MIN_DRAIN: Duration = Duration::from_secs(1);
 /// The value of `HostHello.protocol`.
 const PROTOCOL: u32 = 4;
 
 /// The service's key space and the instance id.
 type InstanceKey = (u32, u64);
-
-/// An input to the event loop.
-pub enum Event {
-    /// A message from a controller of `cluster`.
-    Controller { cluster: u64, what: What },
-    /// The result of a driver poll that was sent in iteration `poll_iteration`.
-    Polled {
-        driver: String,
-        poll_iteration: u64,
-        listed: Result<ListResponse, Status>,
-    },
-    /// A step has finished. An error means that its outcome is unknown.
-    StepFinished {
-        key: InstanceKey,
-        step: Step,
-        outcome: Result<ObservedState, String>,
-    },
-    /// An instance's readiness has changed.
-    ReadinessChanged {
-        key: InstanceKey,
-        start: StartId,
-        ready: Readiness,
-    },
-    /// An instance's role, task or files have changed.
-    GroupChanged {
-        key: InstanceKey,
-        start: StartId,
-        status: Box<GroupStatus>,
-    },
-    /// A request for a start's secrets has finished.
-    SecretsFetched {
-        key: InstanceKey,
-        start: StartId,
-        outcome: Result<SecretValues, secrets::FetchError>,
-    },
-    /// The setup or the collection of a service's templates has finished.
-    SetupFinished {
-        space: u32,
-        outcome: Result<(), PrepareError>,
-    },
-    /// An attempt to erase a directory has finished.
-    ErasureFinished {
-        space: u32,
-        target: Target,
-        is_erased: bool,
-    },
-    /// Data directories have been measured.
-    Measured {
-        space: u32,
-        measurements: Vec<Measurement>,
-    },
-}
-
-/// The state of an instance that is kept only in memory.
-#[derive(Default)]
-struct RuntimeState {
-    observed: ObservedState,
-    /// Whether a step is in flight.
-    is_busy: bool,
-    /// The iteration in which the last step began or ended. Polls sent before this iteration are stale.
-    changed_iteration: u64,
-    /// The start that this agent process launched, as opposed to one inherited from an earlier process.
-    launched: Option<StartId>,
-    /// The start for which resources are reserved, until its launch has finished.
-    admitted: Option<StartId>,
-    watchers: Option<Watchers>,
-    /// The sandbox of the latest start, once it has an address.
-    sandbox: Option<SandboxState>,
-    draining_since: Option<Instant>,
-    /// Whether the driver has found no connections on the port that is being drained.
-    is_idle: bool,
-    /// Set after a failed step. No step is attempted before this time.
-    retry_at: Option<Instant>,
-    /// The end of the backoff before the agent's next attempt.
-    restart_at: Option<Instant>,
-    ready_since: Option<Instant>,
-}
 
 /// Why an agent stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,58 +99,22 @@ pub enum Stop {
 }
 
 struct Agent {
-    config: Config,
-    env: Env,
-    store: Store,
-    host_environment: HostEnvironment,
-    /// The host's id.
-    uid: u64,
-    monitor: Monitor,
-    /// Fencing token for drivers, incremented at each agent startup. Drivers reject calls with a lower epoch.
-    epoch: u64,
-    drivers: Drivers,
-    /// For each driver whose first poll has finished, its `supports_options` once a poll has succeeded.
-    driver_options: BTreeMap<String, Option<bool>>,
-    /// The drivers that may serve `Sandboxes`, and the names of those that are known to.
-    extensions: BTreeMap<String, Arc<dyn SandboxDriver>>,
-    sandboxed: BTreeSet<String>,
-    runner: Arc<dyn CommandRunner>,
-    transfer: Transfer,
-    secrets: SecretStore,
-    /// Instances with a request for their secrets in flight.
-    fetching: BTreeSet<InstanceKey>,
-    setups: Setups,
-    artifacts: Artifacts,
-    volumes: Volumes,
-    attached_volumes: AttachedVolumes,
-    services: BTreeMap<u32, Service>,
-    runtime: BTreeMap<InstanceKey, RuntimeState>,
+    host: Arc<LocalHost>,
+    state: HostState,
     /// Services that need a reconcile pass.
     dirty: BTreeSet<u32>,
-    /// Services with changes that are not yet persisted.
-    unsaved: BTreeSet<u32>,
-    /// Services that have instances here but no assignments. Those keep running until a controller says what they are.
-    orphaned: BTreeSet<u32>,
-    /// Services whose assignments this process has received.
-    confirmed: BTreeSet<u32>,
+    assignments: Assignments,
+    steps: StepRunner,
+    restarts: Restarts,
     leases: Leases,
-    boot_id: String,
-    started_at: Instant,
-    /// Since when the host has been shutting down.
-    shutdown: Option<Instant>,
-    /// When the agent began to wait for a change of primary before its exit.
-    exit_requested: Option<Instant>,
-    /// See [`Backends::exited`].
-    exited: Arc<Notify>,
-    /// Drivers with a poll in flight.
-    polling: BTreeSet<String>,
-    iteration: u64,
-    /// The last iteration in which an instance or a volume was removed. Earlier polls may still list it.
-    removed_iteration: u64,
-    launches: Arc<Semaphore>,
-    jobs: JoinSet<()>,
-    events: mpsc::Sender<Event>,
-    reports: watch::Sender<StatusReports>,
+    secrets: Secrets,
+    setups: Setups,
+    volumes: Volumes,
+    watchers: Watchers,
+    sandboxes: Sandboxes,
+    shutdown: Shutdown,
+    jobs: Jobs,
+    reporter: Reporter,
 }
 
 /// Runs an agent with the drivers that `backends` opens, until `stop` completes.
@@ -239,41 +132,41 @@ pub async fn run(
     let config = config.with_detected_capacity();
     let client = links::client(&config, &env).map_err(Error::Controllers)?;
     let (store, loaded) = Store::open(&config.data_dir, &env)?;
-    let (events, incoming) = mpsc::channel(EVENT_QUEUE_SIZE);
-    let (facts, reports_rx) = watch::channel(StatusReports::new());
+    let (events, incoming) = EventSender::channel(EVENT_QUEUE_SIZE);
+    let (reports, reports_rx) = watch::channel(StatusReports::new());
     monitor.reports.get_or_init(|| reports_rx.clone());
     let backends = backends(&config, &store, loaded.host.uid, &env)?;
     let (measured, utilization) = watch::channel(None);
     let measure = || utilization::measure(config.data_dir.clone(), env.blocking, measured);
     let _sampler = backends.is_local.then(measure).map(ScopedTask::spawn);
-    let agent = Agent::new(
+    let services = loaded.services.iter();
+    let instances = services.flat_map(|(space, service)| service.instances.keys().map(|id| (*space, *id)));
+    let secrets = SecretStore::open(client.clone(), loaded.host.uid, &config, instances);
+    let host = LocalHost {
+        uid: loaded.host.uid,
+        boot_id: table::boot_id(),
+        environment: HostEnvironment::new(&config),
+        runner: backends.runner.clone(),
+        transfer: Transfer::new(client.clone(), env.clone()),
         config,
         env,
         store,
-        loaded,
-        backends,
-        client.clone(),
-        Outputs {
-            monitor,
-            events,
-            reports: facts,
-        },
-    );
-    let events = agent.events.clone();
+        monitor,
+    };
+    let attached_volumes = AttachedVolumes::default();
+    let reporter = Reporter::new(reports, attached_volumes.clone());
+    let agent = Agent::new(host, loaded, backends, secrets.clone(), reporter, events.clone());
     let links = ControllerLinks {
         client,
         hello: agent.hello(),
         utilization,
         reports: reports_rx,
-        on_message: Arc::new(move |cluster, what| {
-            let events = events.clone();
-            Box::pin(async move { drop(events.send(Event::Controller { cluster, what }).await) })
-        }),
-        data_dir: agent.config.data_dir.clone(),
-        secrets: agent.secrets.clone(),
-        attached_volumes: agent.attached_volumes.clone(),
-        env: agent.env.clone(),
-        monitor: agent.monitor.clone(),
+        on_message: Arc::new(move |cluster, what| Box::pin(events.send(Event::Controller { cluster, what }))),
+        data_dir: agent.host.config.data_dir.clone(),
+        secrets,
+        attached_volumes,
+        env: agent.host.env.clone(),
+        monitor: agent.host.monitor.clone(),
         fallbacks: Arc::default(),
     };
     let _links = ScopedTask::spawn(links.run());
@@ -281,198 +174,202 @@ pub async fn run(
     Ok(())
 }
 
-/// Where the agent and its jobs publish what they observe.
-struct Outputs {
-    monitor: Monitor,
-    events: mpsc::Sender<Event>,
-    reports: watch::Sender<StatusReports>,
-}
-
 impl Agent {
     fn new(
-        config: Config,
-        env: Env,
-        store: Store,
+        host: LocalHost,
         loaded: LoadedState,
         backends: Backends,
-        client: Client,
-        outputs: Outputs,
+        secrets: SecretStore,
+        reporter: Reporter,
+        events: EventSender,
     ) -> Agent {
-        let orphaned = loaded
-            .services
-            .iter()
-            .filter(|(_, service)| !service.is_assigned());
-        let orphaned = orphaned.map(|(space, _)| *space).collect();
-        let services = loaded.services.iter();
-        let instances =
-            services.flat_map(|(space, service)| service.instances.keys().map(|id| (*space, *id)));
+        let host = Arc::new(host);
+        let state = HostState {
+            services: Services::new(loaded.services),
+            observations: Observations::default(),
+            drivers: DriverSet::new(backends, loaded.host.starts),
+        };
         Agent {
-            secrets: SecretStore::open(client.clone(), loaded.host.uid, &config, instances),
-            leases: Leases::new(Watchdog::new(store.root().to_owned(), config.watchdog.clone())),
-            confirmed: BTreeSet::new(),
-            boot_id: table::boot_id(),
-            started_at: Instant::now(),
-            shutdown: None,
-            exit_requested: None,
-            fetching: BTreeSet::new(),
-            host_environment: HostEnvironment::new(&config),
-            artifacts: Artifacts::new(config.download_stall_timeout, env.blocking),
-            transfer: Transfer::new(client, env.clone()),
-            config,
-            env,
-            store,
-            uid: loaded.host.uid,
-            monitor: outputs.monitor,
-            epoch: loaded.host.starts,
-            drivers: backends.drivers,
-            driver_options: BTreeMap::new(),
-            extensions: backends.extensions,
-            sandboxed: backends.sandboxed,
-            runner: backends.runner,
-            setups: Setups::new(loaded.templates),
-            volumes: Volumes::default(),
-            attached_volumes: AttachedVolumes::default(),
-            services: loaded.services,
-            runtime: BTreeMap::new(),
             dirty: BTreeSet::new(),
-            unsaved: BTreeSet::new(),
-            orphaned,
-            exited: backends.exited,
-            polling: BTreeSet::new(),
-            iteration: 0,
-            removed_iteration: 0,
-            launches: Arc::new(Semaphore::new(HOST_LAUNCHES)),
-            jobs: JoinSet::new(),
-            events: outputs.events,
-            reports: outputs.reports,
+            assignments: Assignments::new(&state.services),
+            steps: StepRunner::new(host.clone()),
+            restarts: Restarts::new(host.clone()),
+            leases: Leases::new(host.clone()),
+            secrets: Secrets::new(host.clone(), secrets.clone()),
+            setups: Setups::new(host.clone(), loaded.templates, events.clone()),
+            volumes: Volumes::new(host.clone()),
+            watchers: Watchers::new(host.clone(), events.clone()),
+            sandboxes: Sandboxes::new(host.clone(), secrets),
+            shutdown: Shutdown::new(host.clone()),
+            jobs: Jobs::new(events),
+            reporter,
+            state,
+            host,
         }
     }
 
     async fn event_loop(mut self, mut incoming: mpsc::Receiver<Event>, stop: impl Future<Output = Stop>) {
-        let mut polls = interval(self.config.poll_interval);
+        let mut polls = interval(self.host.config.poll_interval);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::new();
-        let exited = self.exited.clone();
+        let exited = self.state.drivers.exited();
         tokio::pin!(stop);
-        while !self.may_exit() {
+        while !self.shutdown.may_exit(&self.state, &self.watchers) {
             tokio::select! {
                 biased;
-                reason = &mut stop, if self.shutdown.is_none() && self.exit_requested.is_none() => match reason {
-                    Stop::Agent if self.awaits_role_change() => self.exit_requested = Some(Instant::now()),
-                    Stop::Agent => break,
+                reason = &mut stop, if !self.shutdown.has_begun() => match reason {
+                    Stop::Agent => {
+                        if !self.shutdown.await_role_change(&self.state, &self.watchers) {
+                            break;
+                        }
+                    }
                     Stop::Host => {
                         tracing::info!("the host is shutting down; stopping its instances");
-                        self.shutdown = Some(Instant::now());
+                        self.shutdown.stop_host();
                         polls.reset_immediately();
                     }
                 },
                 _ = polls.tick() => self.poll_drivers(),
                 () = exited.notified() => self.poll_drivers(),
                 _ = incoming.recv_many(&mut batch, EVENT_QUEUE_SIZE) => {
-                    self.iteration += 1;
+                    self.state.observations.next_iteration();
                     batch.drain(..).for_each(|event| self.handle_event(event));
                     self.reconcile().await;
                 }
             }
         }
-        if self.shutdown.is_some() || self.exit_requested.is_some() {
+        if self.shutdown.has_begun() {
             // The last reports let controllers finish a change of primary, or replace one that could not hand over.
-            sleep(self.config.poll_interval).await;
+            sleep(self.host.config.poll_interval).await;
         }
-        let in_flight = self.launches.acquire_many(HOST_LAUNCHES as u32);
-        if timeout(SHUTDOWN_TIMEOUT, in_flight).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, self.steps.wait_for_launches())
+            .await
+            .is_err()
+        {
             tracing::warn!("shutting down with launches still in flight");
         }
     }
 
-    /// Polls each driver for its instances, unless its previous poll is still in flight.
     fn poll_drivers(&mut self) {
-        self.iteration += 1;
-        while let Some(finished) = self.jobs.try_join_next() {
-            // After a panic, the job's instance would stay busy forever.
-            finished.expect("a driver job panicked");
-        }
-        let mut draining = self.draining();
-        for (name, driver) in self.drivers.clone() {
-            if !self.polling.insert(name.clone()) {
-                continue;
-            }
-            let poll_iteration = self.iteration;
-            let request = ListRequest {
-                call: Some(Call {
-                    operation: format!("look-{poll_iteration}"),
-                    epoch: self.epoch,
-                }),
-                draining: draining.remove(&name).unwrap_or_default(),
-            };
-            self.spawn_job(async move {
-                let response = driver.list(Request::new(request)).await;
-                Event::Polled {
-                    driver: name,
-                    poll_iteration,
-                    listed: response.map(tonic::Response::into_inner),
+        let iteration = self.state.observations.next_iteration();
+        self.jobs.reap();
+        let draining = self.state.track_drains(self.shutdown.is_host_stopping());
+        self.state.drivers.poll(iteration, draining, &mut self.jobs);
+    }
+
+    /// Applies an event to the agent's state. Acting on the new state is left to the reconcile pass.
+    fn handle_event(&mut self, event: Event) {
+        let state = &mut self.state;
+        match event {
+            Event::Controller { cluster, what } => self.handle_message(cluster, what),
+            Event::Polled {
+                driver,
+                poll_iteration,
+                listed,
+            } => {
+                state.drivers.finish_poll(&driver, &listed);
+                if let Ok(listed) = listed {
+                    self.handle_poll(&driver, poll_iteration, listed);
                 }
-            });
-        }
-    }
-
-    /// Returns the starts that have been draining for long enough to be idle, by driver.
-    fn draining(&mut self) -> BTreeMap<String, Vec<Draining>> {
-        let mut all: BTreeMap<String, Vec<Draining>> = BTreeMap::new();
-        for ((space, id), live) in &mut self.runtime {
-            let service = self.services.get(space);
-            let instance = service.and_then(|service| service.instances.get(id));
-            let leaving = service.zip(instance).filter(|_| self.shutdown.is_some());
-            let port = instance.and_then(Instance::drain_port);
-            let port = port
-                .or_else(|| leaving.and_then(|(service, instance)| shutdown::drain_port(service, instance)));
-            let (Some(instance), Some(port), ObservedState::Running(start)) =
-                (instance, port, &live.observed)
-            else {
-                live.draining_since = None;
-                continue;
-            };
-            if live.draining_since.get_or_insert_with(Instant::now).elapsed() >= MIN_DRAIN {
-                let start = Some(Start {
-                    space: *space,
-                    instance: *id,
-                    number: start.0,
-                });
-                all.entry(instance.driver.clone())
-                    .or_default()
-                    .push(Draining { start, port });
+                // Reconcile every service, which also retries failed steps.
+                self.dirty
+                    .extend(self.state.services.iter().map(|(space, _)| space));
+            }
+            Event::StepFinished { key, step, outcome } => {
+                self.steps.finish(&mut state.observations, key, step, outcome);
+                self.dirty.insert(key.0);
+            }
+            Event::ReadinessChanged { key, start, ready } => self.handle_readiness(key, start, ready),
+            Event::GroupChanged { key, start, status } => {
+                if self.watchers.set_group_status(key, start, *status) {
+                    self.dirty.insert(key.0);
+                }
+            }
+            Event::SecretsFetched { key, start, outcome } => {
+                self.secrets.finish_fetch(state, key, start, outcome);
+                self.dirty.insert(key.0);
+            }
+            Event::SetupFinished { space, outcome } => {
+                self.setups.finish(state, space, outcome);
+                self.dirty.insert(space);
+            }
+            Event::ErasureFinished {
+                space,
+                target,
+                is_erased,
+            } => {
+                self.volumes.finish_erasure(state, space, target, is_erased);
+                self.dirty.insert(space);
+            }
+            Event::Measured { space, measurements } => {
+                self.volumes
+                    .finish_measurement(&mut state.services, space, measurements);
+                self.dirty.insert(space);
             }
         }
-        all
     }
 
-    /// Runs `job` in the background, and passes its result to the event loop.
-    fn spawn_job(&mut self, job: impl Future<Output = Event> + Send + 'static) {
-        let events = self.events.clone();
-        self.jobs.spawn(async move {
-            // Fails only if the agent has stopped.
-            let _ = events.send(job.await).await;
-        });
+    fn handle_message(&mut self, cluster: u64, message: What) {
+        let state = &mut self.state;
+        match message {
+            // Handled by the controller stream itself.
+            What::Welcome(_) | What::Log(_) => {}
+            What::Orders(orders) => self.dirty.extend(self.assignments.apply(state, cluster, orders)),
+            What::Forget(deleted) => {
+                let affected = self.assignments.delete(&mut state.services, cluster, deleted);
+                self.dirty.extend(affected);
+            }
+            What::Lease(lease) => self.dirty.extend(self.leases.receive(state, cluster, &lease)),
+            What::Release(request) => {
+                let released = self
+                    .assignments
+                    .release_orphan(&mut state.services, cluster, &request);
+                self.dirty.extend(released);
+            }
+        }
     }
 
-    fn instance(&self, (space, id): InstanceKey) -> Option<&Instance> {
-        self.services.get(&space)?.instances.get(&id)
+    fn handle_poll(&mut self, driver: &str, poll_iteration: u64, listed: ListResponse) {
+        let state = &mut self.state;
+        if listed.has_sandboxes
+            && let Some(extension) = state.drivers.sandbox_driver(driver)
+        {
+            self.volumes
+                .apply_poll(state, driver, poll_iteration, &listed.volumes);
+            self.sandboxes
+                .apply_poll(state, &extension, &listed.processes, &mut self.jobs);
+        }
+        let store = &self.host.store;
+        for (key, observed) in state.apply_poll(driver, poll_iteration, listed.processes, store) {
+            self.assignments
+                .record_orphan(state, driver, key, observed, store);
+        }
     }
 
-    fn instance_mut(&mut self, (space, id): InstanceKey) -> Option<&mut Instance> {
-        self.services.get_mut(&space)?.instances.get_mut(&id)
+    fn handle_readiness(&mut self, key: InstanceKey, start: StartId, ready: Readiness) {
+        let is_ready = ready.is_ok();
+        let is_current = self.watchers.set_readiness(key, start, ready);
+        let has_passed = is_current && is_ready;
+        self.restarts.set_ready(key, has_passed);
+        if has_passed {
+            self.state.services.mark_template_ready(key);
+        }
+        if is_current {
+            self.dirty.insert(key.0);
+        }
     }
 
     fn hello(&self) -> HostHello {
+        let config = &self.host.config;
         HostHello {
-            name: self.config.name.clone(),
-            uid: self.uid,
-            labels: self.config.labels.clone(),
-            cpu_milli: self.config.cpu_milli,
-            memory_bytes: self.config.memory_bytes,
+            name: config.name.clone(),
+            uid: self.host.uid,
+            labels: config.labels.clone(),
+            cpu_milli: config.cpu_milli,
+            memory_bytes: config.memory_bytes,
             protocol: PROTOCOL,
-            devices: self.config.devices.clone(),
-            drivers: self.drivers.keys().cloned().collect(),
+            devices: config.devices.clone(),
+            drivers: self.state.drivers.names().cloned().collect(),
             utilization: None,
             accepts_partial: true,
         }

@@ -278,6 +278,16 @@ impl Service {
         both.is_some_and(|(view, order)| view.primary == order.instance)
     }
 
+    /// Returns the port that an instance drains before a shutdown. A primary serves until it has handed over.
+    pub fn shutdown_drain_port(&self, instance: &Instance) -> Option<u32> {
+        let port = instance
+            .launch()?
+            .ports
+            .first()
+            .filter(|_| !self.is_primary(instance))?;
+        instance.ports.get(&port.name).copied()
+    }
+
     /// Returns whether this host has ever received assignments for the service.
     pub fn is_assigned(&self) -> bool {
         self.cluster != 0

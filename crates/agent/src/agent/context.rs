@@ -7,16 +7,17 @@ use std::sync::Arc;
 use proto::v1::{GroupView, Order, Peer, RoleAction};
 use types::injected_bug::{self, InjectedBug};
 
+use super::host::LocalHost;
 use super::restarts::elects_itself;
-use super::{Agent, InstanceKey};
+use super::sandboxes::Sandboxes;
+use super::secrets::Secrets;
+use super::state::InstanceView;
 use crate::command_runner::InstanceCommands;
 use crate::environment::environment;
-use crate::exec::marker::{self, ProcessMarker};
 use crate::group::GroupInput;
 use crate::group::topology::Topology;
 use crate::sandbox::Sandbox;
 use crate::secrets::HeldSecrets;
-use crate::service::Instance;
 use crate::status::addresses;
 use crate::store::InstancePaths;
 use crate::variables::Environment;
@@ -25,6 +26,8 @@ use crate::variables::Environment;
 pub struct InstanceContext {
     /// Name of the instance in log messages.
     pub name: String,
+    /// Empty while a sandbox has none.
+    pub address: String,
     /// The directories on the agent's host.
     pub paths: InstancePaths,
     /// The directories as the instance sees them.
@@ -46,6 +49,21 @@ impl InstanceContext {
     pub fn write_secrets(&self) -> std::io::Result<()> {
         let dir = self.paths.secrets.as_ref();
         dir.map_or(Ok(()), |dir| self.secrets.values.write_files(dir, &self.user))
+    }
+
+    /// Prepares to run commands with `tag`, whose output goes to the instance's log.
+    pub fn commands(&self, host: &LocalHost, tag: u64) -> InstanceCommands {
+        InstanceCommands {
+            runner: match &self.sandbox {
+                Some(sandbox) => sandbox.clone(),
+                None => host.runner.clone(),
+            },
+            directory: self.directory.clone(),
+            user: self.user.clone(),
+            tag,
+            redactor: self.secrets.redactor.clone(),
+            log_home: Some(self.paths.home.clone()),
+        }
     }
 }
 
@@ -69,55 +87,57 @@ fn withdraw_role(order: &mut Order, groups: &mut [GroupView]) {
     }
 }
 
-impl Agent {
-    pub(super) fn context(&self, key: InstanceKey, instance: &Instance) -> InstanceContext {
-        let template = instance
-            .launch()
-            .and_then(|launch| self.template_directory(key.0, launch));
-        self.context_in(key, instance, template)
+/// Assembles the contexts of instances.
+pub struct ContextBuilder<'a> {
+    host: &'a LocalHost,
+    secrets: &'a Secrets,
+    sandboxes: &'a Sandboxes,
+}
+
+impl<'a> ContextBuilder<'a> {
+    pub fn new(host: &'a LocalHost, secrets: &'a Secrets, sandboxes: &'a Sandboxes) -> ContextBuilder<'a> {
+        ContextBuilder {
+            host,
+            secrets,
+            sandboxes,
+        }
     }
 
-    /// Like [`Agent::context`], with the directory of the instance's template.
-    pub(super) fn context_in(
-        &self,
-        (space, id): InstanceKey,
-        instance: &Instance,
-        template: Option<PathBuf>,
-    ) -> InstanceContext {
-        let service = &self.services[&space];
-        let mut order = instance.assignment.clone().unwrap_or_default();
+    /// Returns an instance's context. `template` is the directory of its template, if that has one.
+    pub fn build(&self, instance: InstanceView<'_>, template: Option<PathBuf>) -> InstanceContext {
+        let InstanceView { service, record, .. } = instance;
+        let (space, id) = instance.key;
+        let mut order = record.assignment.clone().unwrap_or_default();
         let mut groups = Cow::Borrowed(&service.groups);
-        if instance.has_outrun_assignment() {
+        if record.has_outrun_assignment() {
             withdraw_role(&mut order, groups.to_mut());
         }
         let launch = order.launch.unwrap_or_default();
-        let secrets = self.secrets.get((space, id));
-        let own = self.store.paths(space, instance.directory(id));
+        let secrets = self.secrets.get(instance.key);
+        let own = self.host.store.paths(space, instance.directory());
         let paths = InstancePaths {
             shared: template.unwrap_or(own.shared),
-            secrets: (!launch.secrets.is_empty()).then(|| self.store.secrets(space, id)),
+            secrets: (!launch.secrets.is_empty()).then(|| self.host.store.secrets(space, id)),
             ..own
         };
-        let sandbox = self
-            .sandbox((space, id), instance)
-            .map(|state| state.handle.clone());
+        let sandbox = self.sandboxes.handle(instance);
         let inner_paths = sandbox
             .as_ref()
             .map_or_else(|| paths.clone(), |sandbox| sandbox.paths());
-        let mut host = self.host_environment.clone();
-        host.address = self.address((space, id), instance).to_owned();
+        let mut host = self.host.environment.clone();
+        host.address = self.sandboxes.address(instance).to_owned();
         host.inherited.retain(|_, _| sandbox.is_none());
         host.files.retain(|_, _| sandbox.is_none());
         let topology = order.group.as_ref().map(|assignment| {
             let own = Peer {
                 instance: id,
                 ordinal: order.ordinal,
-                addresses: addresses(&instance.ports, &host.address),
+                addresses: addresses(&record.ports, &host.address),
             };
             let default_port = launch.ports.first().map_or("", |port| &port.name);
             Topology::new(assignment, own, default_port, &groups)
         });
-        let mut environment = environment(&host, service, instance, &inner_paths, topology.as_ref());
+        let mut environment = environment(&host, service, record, &inner_paths, topology.as_ref());
         environment.extend(
             inner_paths
                 .secrets
@@ -133,6 +153,7 @@ impl Agent {
         };
         InstanceContext {
             name: format!("{}/{}/{id}", service.namespace, service.name),
+            address: host.address,
             directory: if launch.directory.is_empty() || is_container {
                 inner_paths.data().to_string_lossy().into_owned()
             } else {
@@ -153,37 +174,6 @@ impl Agent {
             paths,
             inner_paths,
             sandbox,
-        }
-    }
-
-    /// Returns the tags of an instance's hooks and of its role probe. They are the same for all its starts.
-    pub(super) fn command_tags(&self, (space, instance): InstanceKey) -> [u64; 2] {
-        let owner = marker::owner(self.uid);
-        let mark = ProcessMarker {
-            space,
-            instance,
-            number: 0,
-        };
-        [mark.hook_tag(&owner), mark.role_probe_tag(&owner)]
-    }
-
-    /// Returns the tag of a service's `setup`. No instance has the id 0.
-    pub(super) fn setup_tag(&self, space: u32) -> u64 {
-        self.command_tags((space, 0))[0]
-    }
-
-    /// Prepares to run commands with `tag`, whose output goes to the instance's log.
-    pub(super) fn commands(&self, context: &InstanceContext, tag: u64) -> InstanceCommands {
-        InstanceCommands {
-            runner: match &context.sandbox {
-                Some(sandbox) => sandbox.clone(),
-                None => self.runner.clone(),
-            },
-            directory: context.directory.clone(),
-            user: context.user.clone(),
-            tag,
-            redactor: context.secrets.redactor.clone(),
-            log_home: Some(context.paths.home.clone()),
         }
     }
 }

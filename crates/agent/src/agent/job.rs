@@ -1,6 +1,8 @@
 //! Background jobs that call drivers. Each yields the instance's new state, or an error if the outcome is
 //! unknown.
 
+mod sandbox;
+
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -8,13 +10,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
-use proto::driver::{Call, LaunchRequest, Process, Start as DriverStart, StopRequest};
+use proto::driver::{LaunchRequest, Process, StopRequest};
 use proto::v1::ArchiveFile;
-use tonic::{Request, Response, Status};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response};
+use types::limits::HOST_LAUNCHES;
 
 use super::admission::Denial;
 use super::context::InstanceContext;
-use super::{Agent, InstanceKey};
+use super::driver_set::{DriverSet, describe_status};
+use super::events::LOG_TARGET;
+use super::host::LocalHost;
+use super::observations::Observations;
+use super::state::InstanceView;
+use super::{InstanceKey, RETRY_DELAY};
 use crate::backup::archive::{InstanceDirectory, flush_spool};
 use crate::disk::{self, PrepareError};
 use crate::drivers;
@@ -22,9 +31,7 @@ use crate::expand::expand_command;
 use crate::group::files;
 use crate::group::hooks::create_owned_directory;
 use crate::secrets;
-use crate::service::Instance;
-use crate::start::StartId;
-use crate::step::ObservedState;
+use crate::step::{ObservedState, Step};
 
 /// Grace period for stopping an instance that has no assignment.
 const STOP_GRACE_MS: u64 = 10_000;
@@ -32,38 +39,32 @@ const STOP_GRACE_MS: u64 = 10_000;
 /// An in-flight step.
 pub type Job = Pin<Box<dyn Future<Output = Result<ObservedState, String>> + Send>>;
 
-impl Agent {
-    pub(super) fn call(
-        &self,
-        (space, id): InstanceKey,
-        start: StartId,
-        operation: &str,
-    ) -> (Option<Call>, Option<DriverStart>) {
-        let call = Call {
-            operation: format!("{operation}-{space}-{id}-{start}"),
-            epoch: self.epoch,
-        };
-        let number = DriverStart {
-            space,
-            instance: id,
-            number: start.0,
-        };
-        (Some(call), Some(number))
+/// Builds the jobs that launch and stop instances, and limits how many launch at once.
+pub struct StepRunner {
+    host: Arc<LocalHost>,
+    launches: Arc<Semaphore>,
+}
+
+impl StepRunner {
+    pub fn new(host: Arc<LocalHost>) -> StepRunner {
+        StepRunner {
+            host,
+            launches: Arc::new(Semaphore::new(HOST_LAUNCHES)),
+        }
     }
 
     /// Prepares the instance's directories and files, and launches the assigned start.
-    pub(super) fn launch(&self, key: InstanceKey, instance: &Instance) -> Job {
-        let context = self.context(key, instance);
-        let start = StartId(instance.start);
-        let request = self.launch_request(key, instance, &context);
-        if let Some(driver) = self.sandbox_driver(&instance.driver) {
-            return self.launch_in_sandbox(driver, key, instance, context, request);
+    pub fn launch(&self, drivers: &DriverSet, instance: InstanceView<'_>, context: InstanceContext) -> Job {
+        let start = instance.start();
+        let request = launch_request(drivers, instance, &context);
+        if let Some(driver) = drivers.sandbox_driver(&instance.record.driver) {
+            return self.launch_in_sandbox(driver, instance, context, request);
         }
-        let driver = self.driver(instance);
-        let driver_name = instance.driver.clone();
+        let driver = find_driver(drivers, instance);
+        let driver_name = instance.record.driver.clone();
         let launches = self.launches.clone();
-        let blocking = self.env.blocking;
-        let leftovers = self.kill_commands(key, instance);
+        let blocking = self.host.env.blocking;
+        let leftovers = self.kill_commands(instance);
         Box::pin(async move {
             // A hook of the previous start must not act on this one.
             leftovers.await;
@@ -85,77 +86,22 @@ impl Agent {
         })
     }
 
-    fn launch_request(
-        &self,
-        key: InstanceKey,
-        instance: &Instance,
-        context: &InstanceContext,
-    ) -> LaunchRequest {
-        let launch = instance.launch().cloned().unwrap_or_default();
-        let (call, start) = self.call(key, StartId(instance.start), "launch");
-        let paths = &context.inner_paths;
-        let limits = launch.limits.unwrap_or_default();
-        let text = |path: &Path| path.to_string_lossy().into_owned();
-        let group = context.group.as_ref().map(|_| text(&paths.group()));
-        let secrets_dir = paths.secrets.clone().unwrap_or_default();
-        let secret_files = launch.secrets.iter().filter(|secret| secret.file);
-        let secret_files: Vec<String> = secret_files
-            .map(|secret| text(&secrets::file_path(&secrets_dir, secret)))
-            .collect();
-        let values = (!secret_files.is_empty()).then(|| text(&secrets_dir.join(secrets::VALUES)));
-        // A template's directory can have links into those of earlier templates.
-        let templates = paths.shared.parent().filter(|_| paths.shared != paths.cache);
-        LaunchRequest {
-            call,
-            start,
-            command: expand_command(&launch.command, &context.environment),
-            environment: context.environment.clone(),
-            directory: if launch.directory.is_empty() {
-                text(&paths.data())
-            } else {
-                launch.directory
-            },
-            home: text(&context.paths.home),
-            settings: launch.settings,
-            cpu_milli: launch.cpu_milli,
-            memory_bytes: launch.memory_bytes,
-            data: text(&paths.data()),
-            ports: instance.ports.clone(),
-            user: launch.user,
-            cpu_limit_milli: limits.cpu_milli,
-            memory_limit_bytes: limits.memory_bytes,
-            stop_signal: launch.stop_signal,
-            mounts: [text(&paths.cache)]
-                .into_iter()
-                .chain(templates.map(text))
-                .chain(group)
-                .chain(values)
-                .collect(),
-            secret_files,
-        }
-    }
-
     /// Stops the instance. With `forget`, the driver also deletes its record of it.
-    pub(super) fn stop(
-        &self,
-        key: InstanceKey,
-        instance: &Instance,
-        observed: ObservedState,
-        forget: bool,
-    ) -> Job {
-        let last = observed.start().unwrap_or(StartId(instance.start));
-        let (call, start) = self.call(key, last, "stop");
+    pub fn stop(&self, drivers: &DriverSet, instance: InstanceView<'_>, forget: bool) -> Job {
+        let last = instance.observed().start().unwrap_or(instance.start());
+        let (call, start) = drivers.call(instance.key, last, "stop");
         let request = StopRequest {
             call,
             start,
             grace_ms: instance
+                .record
                 .launch()
                 .map_or(STOP_GRACE_MS, |launch| launch.stop_grace_ms),
             forget,
         };
-        let driver = self.driver(instance);
-        let leftovers = self.kill_commands(key, instance);
-        let archived = self.flush_archive(key, instance);
+        let driver = find_driver(drivers, instance);
+        let leftovers = self.kill_commands(instance);
+        let archived = self.flush_archive(drivers, instance);
         Box::pin(async move {
             driver?
                 .stop(Request::new(request))
@@ -175,17 +121,54 @@ impl Agent {
         })
     }
 
+    /// Records the outcome of a job.
+    pub fn finish(
+        &self,
+        observations: &mut Observations,
+        key: InstanceKey,
+        step: Step,
+        outcome: Result<ObservedState, String>,
+    ) {
+        let monitor = &self.host.monitor;
+        match outcome {
+            Ok(observed @ ObservedState::Prepared(_)) => {
+                // The sandbox's address comes with the next poll.
+                let delay = self.host.config.poll_interval / 4;
+                observations.finish_step(key, step, observed, Some(delay));
+            }
+            Ok(observed) => {
+                monitor.launches.inc_by(u64::from(step == Step::Launch));
+                observations.finish_step(key, step, observed, None);
+            }
+            Err(error) => {
+                let (space, id) = key;
+                monitor.step_failures.inc();
+                tracing::warn!(target: LOG_TARGET, space, instance = id, ?step, error, "step failed; retrying");
+                observations.finish_step(key, step, ObservedState::Unknown, Some(RETRY_DELAY));
+            }
+        }
+    }
+
+    /// Waits until no launch is in flight.
+    pub async fn wait_for_launches(&self) {
+        drop(self.launches.acquire_many(HOST_LAUNCHES as u32).await);
+    }
+
     /// Uploads what an instance has spooled up to its exit. The files of a sandbox are out of reach by then.
-    fn flush_archive(&self, key: InstanceKey, instance: &Instance) -> impl Future<Output = ()> + use<> {
-        let group = instance
-            .assignment
-            .as_ref()
-            .and_then(|order| order.group.as_ref());
-        let group = group.filter(|group| group.archives && self.sandbox_driver(&instance.driver).is_none());
-        let flush = group.zip(self.services.get(&key.0)).map(|(group, service)| {
+    fn flush_archive(
+        &self,
+        drivers: &DriverSet,
+        instance: InstanceView<'_>,
+    ) -> impl Future<Output = ()> + use<> {
+        let InstanceView {
+            key, service, record, ..
+        } = instance;
+        let group = record.assignment.as_ref().and_then(|order| order.group.as_ref());
+        let group = group.filter(|group| group.archives && drivers.sandbox_driver(&record.driver).is_none());
+        let flush = group.map(|group| {
             let spool = InstanceDirectory {
-                transfer: self.transfer.clone(),
-                path: self.context(key, instance).paths.spool(),
+                transfer: self.host.transfer.clone(),
+                path: self.host.store.paths(key.0, instance.directory()).spool(),
                 sandbox: None,
             };
             let file = ArchiveFile {
@@ -206,19 +189,73 @@ impl Agent {
     }
 
     /// Kills what is left of an instance's hooks and role probes.
-    fn kill_commands(&self, key: InstanceKey, instance: &Instance) -> impl Future<Output = ()> + use<> {
-        let runner = self.runner.clone();
-        let tags = instance.has_commands.then(|| self.command_tags(key));
+    fn kill_commands(&self, instance: InstanceView<'_>) -> impl Future<Output = ()> + use<> {
+        let runner = self.host.runner.clone();
+        let tags = instance
+            .record
+            .has_commands
+            .then(|| self.host.command_tags(instance.key));
         async move {
             for tag in tags.into_iter().flatten() {
                 runner.kill_tagged(tag).await;
             }
         }
     }
+}
 
-    fn driver(&self, instance: &Instance) -> Result<Arc<dyn Driver>, String> {
-        let driver = self.drivers.get(&instance.driver).cloned();
-        driver.ok_or_else(|| format!("driver {:?} is no longer configured", instance.driver))
+fn find_driver(drivers: &DriverSet, instance: InstanceView<'_>) -> Result<Arc<dyn Driver>, String> {
+    let name = &instance.record.driver;
+    drivers
+        .get(name)
+        .ok_or_else(|| format!("driver {name:?} is no longer configured"))
+}
+
+fn launch_request(
+    drivers: &DriverSet,
+    instance: InstanceView<'_>,
+    context: &InstanceContext,
+) -> LaunchRequest {
+    let launch = instance.record.launch().cloned().unwrap_or_default();
+    let (call, start) = drivers.call(instance.key, instance.start(), "launch");
+    let paths = &context.inner_paths;
+    let limits = launch.limits.unwrap_or_default();
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let group = context.group.as_ref().map(|_| text(&paths.group()));
+    let secrets_dir = paths.secrets.clone().unwrap_or_default();
+    let secret_files = launch.secrets.iter().filter(|secret| secret.file);
+    let secret_files: Vec<String> = secret_files
+        .map(|secret| text(&secrets::file_path(&secrets_dir, secret)))
+        .collect();
+    let values = (!secret_files.is_empty()).then(|| text(&secrets_dir.join(secrets::VALUES)));
+    // A template's directory can have links into those of earlier templates.
+    let templates = paths.shared.parent().filter(|_| paths.shared != paths.cache);
+    LaunchRequest {
+        call,
+        start,
+        command: expand_command(&launch.command, &context.environment),
+        environment: context.environment.clone(),
+        directory: if launch.directory.is_empty() {
+            text(&paths.data())
+        } else {
+            launch.directory
+        },
+        home: text(&context.paths.home),
+        settings: launch.settings,
+        cpu_milli: launch.cpu_milli,
+        memory_bytes: launch.memory_bytes,
+        data: text(&paths.data()),
+        ports: instance.record.ports.clone(),
+        user: launch.user,
+        cpu_limit_milli: limits.cpu_milli,
+        memory_limit_bytes: limits.memory_bytes,
+        stop_signal: launch.stop_signal,
+        mounts: [text(&paths.cache)]
+            .into_iter()
+            .chain(templates.map(text))
+            .chain(group)
+            .chain(values)
+            .collect(),
+        secret_files,
     }
 }
 
@@ -238,7 +275,7 @@ fn prepare_host(context: &InstanceContext, driver: &str) -> io::Result<Result<()
 }
 
 /// Creates what a start expects on disk. An I/O error is retried. The inner error fails the start.
-pub fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
+fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>> {
     fs::create_dir_all(context.paths.data())?;
     context.write_secrets()?;
     if let Some(input) = &context.group
@@ -253,13 +290,9 @@ pub fn prepare_files(context: &InstanceContext) -> io::Result<Result<(), String>
 }
 
 /// Returns the state in a driver's response to a launch.
-pub fn parse_response(response: Response<Process>) -> Result<ObservedState, String> {
+fn parse_response(response: Response<Process>) -> Result<ObservedState, String> {
     let parsed = drivers::parse_process(response.into_inner());
     parsed
         .map(|(_, observed)| observed)
         .ok_or_else(|| "the driver's launch response has no start id".to_owned())
-}
-
-pub fn describe_status(status: Status) -> String {
-    format!("{:?}: {}", status.code(), status.message())
 }

@@ -3,18 +3,55 @@
 use std::sync::Arc;
 
 use proto::v1::{HostFacts, InstanceFact, ProcessState};
+use tokio::sync::watch;
 
-use super::reconcile::observed_state;
-use super::{Agent, InstanceKey};
-use crate::service::{Instance, Service};
+use super::host::LocalHost;
+use super::leases::Leases;
+use super::sandboxes::Sandboxes;
+use super::secrets::Secrets;
+use super::setup::Setups;
+use super::shutdown::Shutdown;
+use super::state::{HostState, InstanceView};
+use super::volumes::Volumes;
+use super::watchers::Watchers;
+use crate::links::AttachedVolumes;
+use crate::monitor::StatusReports;
+use crate::service::Service;
 use crate::status::instance_status;
 
-impl Agent {
+/// Shares the reports, and the places of the instances' logs, with the streams to the controllers.
+pub struct Reporter {
+    reports: watch::Sender<StatusReports>,
+    attached_volumes: AttachedVolumes,
+}
+
+/// Assembles a report from the parts of the agent that contribute to it.
+pub struct ReportBuilder<'a> {
+    pub host: &'a LocalHost,
+    pub state: &'a HostState,
+    pub leases: &'a Leases,
+    pub sandboxes: &'a Sandboxes,
+    pub secrets: &'a Secrets,
+    pub setups: &'a Setups,
+    pub shutdown: &'a Shutdown,
+    pub volumes: &'a Volumes,
+    pub watchers: &'a Watchers,
+}
+
+impl Reporter {
+    pub fn new(reports: watch::Sender<StatusReports>, attached_volumes: AttachedVolumes) -> Reporter {
+        Reporter {
+            reports,
+            attached_volumes,
+        }
+    }
+
     /// Publishes a service's status report if it has changed.
-    pub(super) fn publish_status(&self, space: u32) {
-        let service = self
+    pub fn publish(&self, space: u32, builder: &ReportBuilder<'_>) {
+        let service = builder
+            .state
             .services
-            .get(&space)
+            .get(space)
             .filter(|service| !service.is_tombstone());
         let instances = service.iter().flat_map(|service| &service.instances);
         let mut attached = self.attached_volumes.lock();
@@ -25,7 +62,7 @@ impl Agent {
                 .map(|(id, instance)| ((space, *id), instance.volume)),
         );
         drop(attached);
-        let Some(report) = service.map(|service| self.report(space, service)) else {
+        let Some(report) = service.map(|service| builder.report(space, service)) else {
             self.reports.send_if_modified(|all| all.remove(&space).is_some());
             return;
         };
@@ -37,7 +74,9 @@ impl Agent {
             is_new
         });
     }
+}
 
+impl ReportBuilder<'_> {
     fn report(&self, space: u32, service: &Service) -> HostFacts {
         let (cpu_milli, memory_bytes) = service.requested_resources();
         let mut report = HostFacts {
@@ -47,7 +86,7 @@ impl Agent {
             directories: self.volumes.statuses(space, service),
             erased: service.erased(),
             restore_epoch: Some(service.fence.restore_epoch),
-            lease_request: self.leases.request(space),
+            lease_request: self.leases.latest_request(space),
             origin: Some(proto::v1::ServiceOrigin {
                 cluster_id: service.cluster,
                 service: if service.is_assigned() {
@@ -58,46 +97,46 @@ impl Agent {
             }),
             ..HostFacts::default()
         };
-        for (id, instance) in &service.instances {
-            report
-                .instances
-                .extend(self.instance_report((space, *id), instance));
-            if !self.is_active((space, *id), instance) {
+        for instance in self.state.instances(space) {
+            report.instances.extend(self.instance_report(instance));
+            if !instance.is_active() {
                 continue;
             }
             // An unassigned instance has no launch spec to say which of its ports are fixed.
-            let is_fixed = |number: &u32| match instance.launch() {
+            let is_fixed = |number: &u32| match instance.record.launch() {
                 Some(launch) => launch.ports.iter().any(|port| port.port == *number),
-                None => !self.config.ports.contains(number),
+                None => !self.host.config.ports.contains(number),
             };
-            if !self.sandboxed.contains(&instance.driver) {
+            if !instance.is_sandboxed {
                 report
                     .ports
-                    .extend(instance.ports.values().copied().filter(is_fixed));
+                    .extend(instance.record.ports.values().copied().filter(is_fixed));
             }
-            for device in &instance.devices {
+            for device in &instance.record.devices {
                 *report.devices.entry(device.kind.clone()).or_default() += 1;
             }
         }
         report
     }
 
-    fn instance_report(&self, key: InstanceKey, instance: &Instance) -> Option<InstanceFact> {
-        let live = self.runtime.get(&key);
-        let watchers = live.and_then(|live| live.watchers.as_ref());
-        let watchers = watchers.filter(|watchers| watchers.start.0 == instance.start);
-        let ready = watchers.and_then(|watchers| watchers.ready.as_ref());
-        let observed = observed_state(instance, live);
-        let is_busy = live.is_some_and(|live| live.is_busy);
+    fn instance_report(&self, instance: InstanceView<'_>) -> Option<InstanceFact> {
+        let InstanceView {
+            key,
+            record,
+            observation,
+            ..
+        } = instance;
+        let verdicts = self.watchers.verdicts(key);
+        let verdicts = verdicts.filter(|verdicts| verdicts.start == instance.start());
         let mut status = instance_status(
             key.1,
-            instance,
-            observed,
-            is_busy,
-            ready,
-            self.address(key, instance),
+            record,
+            instance.observed(),
+            observation.is_busy,
+            verdicts.and_then(|verdicts| verdicts.ready.as_ref()),
+            self.sandboxes.address(instance),
         )?;
-        if let Some(sandbox) = self.sandbox(key, instance).map(|state| &state.listed) {
+        if let Some(sandbox) = self.sandboxes.listed(instance) {
             status.node = sandbox.node.clone();
             status.zone = sandbox.zone.clone();
             if status.state() == ProcessState::ProcessRunning && !sandbox.problem.is_empty() {
@@ -107,18 +146,18 @@ impl Agent {
         }
         let redactor = self.secrets.get(key).redactor;
         status.text = match status.state() {
-            ProcessState::ProcessEnded => self.exit_text(key, instance, &status.text),
+            ProcessState::ProcessEnded => self.secrets.exit_text(instance, &status.text),
             _ => redactor.text(&status.text),
         };
-        status.host_stopping = self.shutdown.is_some() && !self.sandboxed.contains(&instance.driver);
+        status.host_stopping = self.shutdown.is_host_stopping() && !instance.is_sandboxed;
         if status.state() != ProcessState::ProcessRunning {
             return Some(status);
         }
 
-        status.prefetch = self.prefetch_status(key.0, instance);
-        status.idle = live.is_some_and(|live| live.is_idle) && instance.drain_port().is_some();
-        if let Some(watchers) = watchers {
-            let group = watchers.group.clone()?;
+        status.prefetch = self.setups.prefetch_status(instance);
+        status.idle = observation.is_idle && record.drain_port().is_some();
+        if let Some(verdicts) = verdicts {
+            let group = verdicts.group.clone()?;
             status.role = group.role;
             status.task = group.task;
             status.needs_restart = group.needs_restart;

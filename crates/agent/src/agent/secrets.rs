@@ -1,15 +1,19 @@
 //! Fetches the secrets that a launch or a running instance's probes and hooks wait for.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use holdfast_client::ErrorKind;
 use proto::v1::ResolveSecretsRequest;
 
-use super::admission::Denial;
-use super::reconcile::observed_state;
-use super::{Agent, Event, InstanceKey, RETRY_DELAY};
-use crate::secrets::SecretValues;
-use crate::service::Instance;
+use super::admission::{self, Denial};
+use super::events::{Event, Jobs};
+use super::host::LocalHost;
+use super::state::{HostState, InstanceView};
+use super::{InstanceKey, RETRY_DELAY};
+use crate::secrets::{HeldSecrets, SecretStore, SecretValues};
 use crate::start::StartId;
-use crate::step::{ObservedState, Step, next};
+use crate::step::{ObservedState, Step};
 use crate::volume;
 
 /// Why secrets were not fetched.
@@ -27,46 +31,66 @@ pub fn is_transient(error: &holdfast_client::Error) -> bool {
     )
 }
 
-impl Agent {
+/// The secrets of the instances, and the requests for those that are missing.
+pub struct Secrets {
+    host: Arc<LocalHost>,
+    store: SecretStore,
+    /// Instances with a request for their secrets in flight.
+    fetching: BTreeSet<InstanceKey>,
+}
+
+impl Secrets {
+    pub fn new(host: Arc<LocalHost>, store: SecretStore) -> Secrets {
+        Secrets {
+            host,
+            store,
+            fetching: BTreeSet::new(),
+        }
+    }
+
+    /// Returns an instance's secrets. They are empty if it has none.
+    pub fn get(&self, key: InstanceKey) -> HeldSecrets {
+        self.store.get(key)
+    }
+
     /// Returns whether the agent has all the secrets of an instance's assigned start.
-    pub(super) fn has_secrets(&self, key: InstanceKey, instance: &Instance) -> bool {
-        instance.secrets().is_empty() || self.secrets.get(key).values.belong_to(instance)
+    pub fn has_all(&self, instance: InstanceView<'_>) -> bool {
+        instance.record.secrets().is_empty() || self.get(instance.key).values.belong_to(instance.record)
+    }
+
+    /// Masks the secrets in the description of an exit, which can quote the log.
+    pub fn exit_text(&self, instance: InstanceView<'_>, text: &str) -> String {
+        let end = text.find(';').filter(|_| !self.has_all(instance));
+        self.get(instance.key)
+            .redactor
+            .text(&text[..end.unwrap_or(text.len())])
     }
 
     /// Requests the secrets that are needed and missing.
-    pub(super) fn sync_secrets(&mut self, space: u32) {
-        let Some(service) = self.services.get(&space) else {
-            return;
-        };
-        let mut requests = Vec::new();
-        for (id, instance) in &service.instances {
-            let key = (space, *id);
-            let start = StartId(instance.start);
-            let observed = observed_state(instance, self.runtime.get(&key));
-            let is_running = *observed == ObservedState::Running(start);
-            let is_needed = is_running || next(instance, observed) == Step::Launch;
-            let Some(order) = instance
-                .assignment
-                .as_ref()
-                .filter(|order| order.runs && is_needed)
-            else {
+    pub fn sync(&mut self, state: &HostState, space: u32, jobs: &mut Jobs) {
+        for instance in state.instances(space) {
+            let InstanceView {
+                key, service, record, ..
+            } = instance;
+            let start = instance.start();
+            let is_running = *instance.observed() == ObservedState::Running(start);
+            let is_needed = is_running || instance.next_step() == Step::Launch;
+            let Some(order) = record.assignment.as_ref().filter(|order| order.runs && is_needed) else {
                 continue;
             };
-            if self.has_secrets(key, instance) || !self.fetching.insert(key) {
+            if self.has_all(instance) || !self.fetching.insert(key) {
                 continue;
             }
             let request = ResolveSecretsRequest {
                 namespace: service.namespace.clone(),
                 name: service.name.clone(),
-                instance: *id,
+                instance: key.1,
                 version: order.version,
-                host: self.config.name.clone(),
+                host: self.host.config.name.clone(),
             };
-            requests.push((key, start, request, instance.secrets().to_vec(), is_running));
-        }
-        for (key, start, request, references, is_running) in requests {
-            let store = self.secrets.clone();
-            self.spawn_job(async move {
+            let references = record.secrets().to_vec();
+            let store = self.store.clone();
+            jobs.spawn(async move {
                 let fetched = store.fetch(request).await.map_err(|error| FetchError {
                     text: error.to_string(),
                     is_fatal: !is_transient(&error),
@@ -99,38 +123,50 @@ impl Agent {
         }
     }
 
-    pub(super) fn finish_fetch(
+    pub fn finish_fetch(
         &mut self,
+        state: &mut HostState,
         key: InstanceKey,
         start: StartId,
         outcome: Result<SecretValues, FetchError>,
     ) {
         self.fetching.remove(&key);
-        self.dirty.insert(key.0);
-        let Some(instance) = self.instance(key).filter(|instance| instance.start == start.0) else {
+        let Some(instance) = state.instance(key).filter(|instance| instance.start() == start) else {
             return;
         };
-        let is_waiting = next(instance, observed_state(instance, self.runtime.get(&key))) == Step::Launch;
+        let is_waiting = instance.next_step() == Step::Launch;
         match outcome {
-            Ok(values) => self.secrets.insert(key, values),
+            Ok(values) => self.store.insert(key, values),
             Err(error) if error.is_fatal && is_waiting => {
-                self.deny(
-                    key,
-                    Denial::Failed(format!("cannot get its secrets: {}", error.text)),
-                );
+                let denial = Denial::Failed(format!("cannot get its secrets: {}", error.text));
+                admission::deny(state, key, denial);
             }
             Err(_) => {}
         }
     }
 
+    /// Erases the secrets of an earlier start if the assigned one has none.
+    pub async fn erase_if_unused(&self, instance: InstanceView<'_>) {
+        if instance.record.secrets().is_empty() && !self.get(instance.key).values.references.is_empty() {
+            self.erase(instance.key).await;
+        }
+    }
+
     /// Drops an instance's values and erases its files.
-    pub(super) async fn erase_secrets(&mut self, key: InstanceKey) {
-        self.secrets.remove(key);
-        let dir = self.store.secrets(key.0, key.1);
+    pub async fn erase(&self, key: InstanceKey) {
+        self.store.remove(key);
+        let dir = self.host.store.secrets(key.0, key.1);
         if !dir.exists() {
             return;
         }
-        if let Err(error) = self.env.blocking.run(move || volume::erase(&dir)).await.flatten() {
+        if let Err(error) = self
+            .host
+            .env
+            .blocking
+            .run(move || volume::erase(&dir))
+            .await
+            .flatten()
+        {
             tracing::error!(space = key.0, instance = key.1, %error, "failed to erase an instance's secrets");
         }
     }

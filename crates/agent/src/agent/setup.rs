@@ -15,26 +15,34 @@ mod prefetch;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use proto::v1::{Artifact, Launch, Prefetch, PrefetchStatus};
 
-use super::admission::Denial;
-use super::{Agent, Event, InstanceKey};
-use crate::artifact;
+use super::InstanceKey;
+use super::admission::{self, Denial};
+use super::context::ContextBuilder;
+use super::events::{Event, EventSender};
+use super::host::LocalHost;
+use super::state::{HostState, InstanceView};
+use crate::artifact::{self, Artifacts};
 use crate::cancel::{CancelGuard, Cancellation};
 use crate::disk::PrepareError;
 use crate::service::Instance;
-use crate::start::StartId;
 use crate::task::ScopedTask;
 use crate::template::{self, Record, Records, State};
 use attempt::Attempt;
 pub use attempt::DEFAULT_TIMEOUT;
+use prefetch::requested_prefetch;
 
 /// Number of templates of a service that are kept for a rollback, although no instance uses them.
 const IDLE_TEMPLATES: usize = 2;
 
 /// The templates of all services, by key space.
 pub struct Setups {
+    host: Arc<LocalHost>,
+    events: EventSender,
+    artifacts: Artifacts,
     records: BTreeMap<u32, Records>,
     jobs: BTreeMap<u32, Job>,
     /// The latest download ahead of an update, with its result.
@@ -56,8 +64,11 @@ struct Job {
 }
 
 impl Setups {
-    pub fn new(records: BTreeMap<u32, Records>) -> Setups {
+    pub fn new(host: Arc<LocalHost>, records: BTreeMap<u32, Records>, events: EventSender) -> Setups {
         Setups {
+            artifacts: Artifacts::new(host.config.download_stall_timeout, host.env.blocking),
+            host,
+            events,
             records,
             jobs: BTreeMap::new(),
             prefetched: BTreeMap::new(),
@@ -82,88 +93,53 @@ impl Setups {
             .filter(|(_, record)| record.digest == digest && record.is_usable())
             .min_by_key(|(_, record)| record.state() == State::Ready)
     }
-}
 
-/// Marks the templates in `used` as the most recent ones, and returns the directories that are no longer needed.
-fn find_garbage(records: &mut Records, used: &BTreeSet<u64>) -> Vec<String> {
-    let now = next_use(records);
-    let mut idle = Vec::new();
-    let mut garbage = Vec::new();
-    for (name, record) in records {
-        if record.is_usable() && used.contains(&record.digest) {
-            record.last_used = now;
-        } else if matches!(record.state(), State::Ready | State::Legacy) {
-            idle.push((Reverse(record.last_used), name.clone()));
-        } else {
-            garbage.push(name.clone());
-        }
-    }
-    idle.sort();
-    garbage.extend(idle.into_iter().skip(IDLE_TEMPLATES).map(|(_, name)| name));
-    garbage
-}
-
-fn next_use(records: &Records) -> u64 {
-    records
-        .values()
-        .map(|record| record.last_used + 1)
-        .max()
-        .unwrap_or(0)
-}
-
-fn artifact_names(artifacts: &[Artifact]) -> impl Iterator<Item = String> {
-    artifacts
-        .iter()
-        .filter_map(|artifact| artifact::cache_name(artifact).ok())
-}
-
-impl Agent {
     /// Returns whether the host must be prepared for a launch. A sandbox runs `setup` as part of each launch.
-    pub(super) fn needs_setup(&self, space: u32, launch: &Launch) -> bool {
+    pub fn is_needed(&self, state: &HostState, space: u32, launch: &Launch) -> bool {
         template::has_files(launch)
-            && !self.sandboxed.contains(&launch.driver)
-            && self.setups.usable(space, template::digest(launch)).is_none()
+            && !state.drivers.is_sandboxed(&launch.driver)
+            && self.usable(space, template::digest(launch)).is_none()
     }
 
-    /// Returns a template's own directory, if it has one that is ready.
-    pub(super) fn template_directory(&self, space: u32, launch: &Launch) -> Option<PathBuf> {
+    /// Returns the directory of an instance's assigned template, if that has its own and it is ready.
+    pub fn directory(&self, instance: InstanceView<'_>) -> Option<PathBuf> {
+        let space = instance.key.0;
+        let launch = instance.record.launch()?;
         let digest = template::has_files(launch).then(|| template::digest(launch))?;
-        let (name, record) = self.setups.usable(space, digest)?;
-        (record.state() == State::Ready).then(|| self.store.templates(space).directory(name))
+        let (name, record) = self.usable(space, digest)?;
+        (record.state() == State::Ready).then(|| self.host.store.templates(space).directory(name))
     }
 
     /// Cancels a job that is no longer needed, or starts the next. Collections go first, to make room.
-    pub(super) fn sync_setup(&mut self, space: u32) {
-        let waiting = self.awaiting_setup(space);
-        if let Some(job) = self.setups.jobs.get(&space) {
+    pub fn sync(&mut self, state: &HostState, space: u32, contexts: &ContextBuilder<'_>) {
+        let waiting = self.waiting(state, space);
+        if let Some(job) = self.jobs.get(&space) {
             let is_needed = match &job.work {
                 Work::Setup(name) => {
-                    let record = self
-                        .setups
-                        .records
-                        .get(&space)
-                        .and_then(|records| records.get(name));
+                    let record = self.records.get(&space).and_then(|records| records.get(name));
                     record.is_some_and(|record| waiting.iter().any(|(_, digest)| *digest == record.digest))
                 }
                 Work::Prefetch(prefetch) => {
-                    waiting.is_empty() && self.requested_prefetch(space) == Some(prefetch)
+                    waiting.is_empty() && requested_prefetch(state, space) == Some(prefetch)
                 }
                 Work::Collection => true,
             };
             if !is_needed {
-                self.setups.jobs.entry(space).and_modify(|job| job.guard = None);
+                self.jobs.entry(space).and_modify(|job| job.guard = None);
             }
-        } else if !self.start_collection(space) {
+        } else if !self.start_collection(state, space) {
             match waiting.first().copied() {
-                Some((key, digest)) => self.start_setup(key, digest),
-                None => self.start_prefetch(space),
+                Some((key, digest)) => {
+                    let instance = state.instance(key).expect("a waiting instance exists");
+                    self.start_setup(instance, digest, contexts);
+                }
+                None => self.start_prefetch(state, space),
             }
         }
     }
 
-    pub(super) fn finish_setup(&mut self, space: u32, outcome: Result<(), PrepareError>) {
-        self.dirty.insert(space);
-        let Some(job) = self.setups.jobs.remove(&space) else {
+    pub fn finish(&mut self, state: &mut HostState, space: u32, outcome: Result<(), PrepareError>) {
+        let Some(job) = self.jobs.remove(&space) else {
             return;
         };
         let name = match job.work {
@@ -174,7 +150,6 @@ impl Agent {
             Work::Prefetch(_) | Work::Collection => return,
         };
         let Some(record) = self
-            .setups
             .records
             .get_mut(&space)
             .and_then(|records| records.get_mut(&name))
@@ -188,42 +163,35 @@ impl Agent {
             Err(_) if job.guard.is_none() => {}
             Err(error) => {
                 tracing::warn!(space, %error, "failed to set up a template");
-                let waiting = self.awaiting_setup(space).into_iter();
+                let waiting = self.waiting(state, space).into_iter();
                 for (key, _) in waiting.filter(|(_, other)| *other == digest) {
-                    self.deny(key, Denial::from(&error));
+                    admission::deny(state, key, Denial::from(&error));
                 }
             }
         }
     }
 
     /// Returns the instances that wait for a setup, each with the digest of its template.
-    pub(super) fn awaiting_setup(&self, space: u32) -> Vec<(InstanceKey, u64)> {
-        let instances = self
-            .services
-            .get(&space)
-            .into_iter()
-            .flat_map(|service| &service.instances);
-        let waiting = instances.filter_map(|(id, instance)| {
-            let live = self.runtime.get(&(space, *id))?;
-            let launch = instance.launch()?;
-            let is_waiting = live.admitted == Some(StartId(instance.start))
-                && !live.is_busy
-                && self.needs_setup(space, launch);
-            is_waiting.then(|| ((space, *id), template::digest(launch)))
+    pub fn waiting(&self, state: &HostState, space: u32) -> Vec<(InstanceKey, u64)> {
+        let waiting = state.instances(space).filter_map(|instance| {
+            let launch = instance.record.launch()?;
+            let is_waiting = instance.is_admitted()
+                && !instance.observation.is_busy
+                && self.is_needed(state, space, launch);
+            is_waiting.then(|| (instance.key, template::digest(launch)))
         });
         waiting.collect()
     }
 
     /// Sets a template up with the environment and the log of one of the instances that wait for it.
-    fn start_setup(&mut self, key: InstanceKey, digest: u64) {
-        let space = key.0;
-        let instance = &self.services[&space].instances[&key.1];
-        let launch = instance.launch().cloned().unwrap_or_default();
-        let store = self.store.templates(space);
-        let name = format!("{:016x}", self.env.rng.next_u64());
-        let context = self.context_in(key, instance, Some(store.directory(&name)));
-        let commands = self.commands(&context, self.setup_tag(space));
-        let records = self.setups.records.entry(space).or_default();
+    fn start_setup(&mut self, instance: InstanceView<'_>, digest: u64, contexts: &ContextBuilder<'_>) {
+        let space = instance.key.0;
+        let launch = instance.record.launch().cloned().unwrap_or_default();
+        let store = self.host.store.templates(space);
+        let name = format!("{:016x}", self.host.env.rng.next_u64());
+        let context = contexts.build(instance, Some(store.directory(&name)));
+        let commands = context.commands(&self.host, self.host.setup_tag(space));
+        let records = self.records.entry(space).or_default();
         let mut earlier: Vec<String> = records.keys().cloned().collect();
         earlier.sort_by_key(|name| Reverse(records[name].last_used));
         let record = Record {
@@ -243,21 +211,20 @@ impl Agent {
             context,
             commands,
             artifacts: self.artifacts.clone(),
-            blocking: self.env.blocking,
+            blocking: self.host.env.blocking,
             cancellation,
         };
         let job = Job {
             work: Work::Setup(name),
             guard: Some(guard),
-            _task: self.spawn_setup_job(space, attempt.run()),
+            _task: self.spawn_job(space, attempt.run()),
         };
-        self.setups.jobs.insert(space, job);
+        self.jobs.insert(space, job);
     }
 
     /// Starts to collect the templates that are no longer needed. Returns whether there are any.
-    fn start_collection(&mut self, space: u32) -> bool {
-        let (Some(service), Some(records)) = (self.services.get(&space), self.setups.records.get_mut(&space))
-        else {
+    fn start_collection(&mut self, state: &HostState, space: u32) -> bool {
+        let (Some(service), Some(records)) = (state.services.get(space), self.records.get_mut(&space)) else {
             return false;
         };
         // Without its assignments, the agent cannot tell what the instances run.
@@ -292,7 +259,7 @@ impl Agent {
         let assigned = launches().flat_map(|launch| artifact_names(&launch.artifacts));
         let kept: BTreeSet<String> = kept.chain(assigned).chain(prefetched).collect();
         let has_incomplete = garbage.values().any(|record| record.state() == State::Incomplete);
-        let store = self.store.templates(space);
+        let store = self.host.store.templates(space);
         let collect = move || {
             let collected: Vec<_> = garbage
                 .iter()
@@ -301,9 +268,9 @@ impl Agent {
             artifact::trim_cache(&store.artifacts(), &kept)?;
             collected.into_iter().collect::<std::io::Result<()>>()
         };
-        let runner = self.runner.clone();
-        let tag = self.setup_tag(space);
-        let blocking = self.env.blocking;
+        let runner = self.host.runner.clone();
+        let tag = self.host.setup_tag(space);
+        let blocking = self.host.env.blocking;
         let collection = async move {
             if has_incomplete {
                 runner.kill_tagged(tag).await;
@@ -316,13 +283,13 @@ impl Agent {
         let job = Job {
             work: Work::Collection,
             guard: None,
-            _task: self.spawn_setup_job(space, collection),
+            _task: self.spawn_job(space, collection),
         };
-        self.setups.jobs.insert(space, job);
+        self.jobs.insert(space, job);
         true
     }
 
-    fn spawn_setup_job(
+    fn spawn_job(
         &self,
         space: u32,
         work: impl Future<Output = Result<(), PrepareError>> + Send + 'static,
@@ -330,8 +297,40 @@ impl Agent {
         let events = self.events.clone();
         ScopedTask::spawn(async move {
             let outcome = work.await;
-            // Fails only if the agent has stopped.
-            let _ = events.send(Event::SetupFinished { space, outcome }).await;
+            events.send(Event::SetupFinished { space, outcome }).await;
         })
     }
+}
+
+/// Marks the templates in `used` as the most recent ones, and returns the directories that are no longer needed.
+fn find_garbage(records: &mut Records, used: &BTreeSet<u64>) -> Vec<String> {
+    let now = next_use(records);
+    let mut idle = Vec::new();
+    let mut garbage = Vec::new();
+    for (name, record) in records {
+        if record.is_usable() && used.contains(&record.digest) {
+            record.last_used = now;
+        } else if matches!(record.state(), State::Ready | State::Legacy) {
+            idle.push((Reverse(record.last_used), name.clone()));
+        } else {
+            garbage.push(name.clone());
+        }
+    }
+    idle.sort();
+    garbage.extend(idle.into_iter().skip(IDLE_TEMPLATES).map(|(_, name)| name));
+    garbage
+}
+
+fn next_use(records: &Records) -> u64 {
+    records
+        .values()
+        .map(|record| record.last_used + 1)
+        .max()
+        .unwrap_or(0)
+}
+
+fn artifact_names(artifacts: &[Artifact]) -> impl Iterator<Item = String> {
+    artifacts
+        .iter()
+        .filter_map(|artifact| artifact::cache_name(artifact).ok())
 }

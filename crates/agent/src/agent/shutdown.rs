@@ -7,12 +7,15 @@
 //! The assignments stay as they are, so the instances run again after the boot, also without a controller. The first two
 //! waits need one, and are skipped without.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use proto::v1::RoleAction;
+use proto::v1::{GroupAssignment, RoleAction};
+use tokio::time::Instant;
 
-use super::{Agent, InstanceKey};
-use crate::service::{Instance, Service};
+use super::host::LocalHost;
+use super::state::{HostState, InstanceView};
+use super::watchers::Watchers;
 use crate::step::ObservedState;
 
 /// Time limit for a primary to hand over its role.
@@ -22,87 +25,129 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a change of primary to finish when only the agent stops.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Returns the port that an instance drains before a shutdown. A primary serves until it has handed over.
-pub(super) fn drain_port(service: &Service, instance: &Instance) -> Option<u32> {
-    let port = instance
-        .launch()?
-        .ports
-        .first()
-        .filter(|_| !service.is_primary(instance))?;
-    instance.ports.get(&port.name).copied()
+/// The progress of an agent towards its exit.
+pub struct Shutdown {
+    host: Arc<LocalHost>,
+    phase: Phase,
 }
 
-impl Agent {
+/// What the exit waits for, and since when.
+#[derive(Clone, Copy)]
+enum Phase {
+    NotRequested,
+    /// Only the agent stops, once a change of primary has finished.
+    AwaitingRoleChange(Instant),
+    StoppingHost(Instant),
+}
+
+impl Shutdown {
+    pub fn new(host: Arc<LocalHost>) -> Shutdown {
+        Shutdown {
+            host,
+            phase: Phase::NotRequested,
+        }
+    }
+
+    /// Returns whether the agent has been told to stop, and waits for something first.
+    pub fn has_begun(&self) -> bool {
+        !matches!(self.phase, Phase::NotRequested)
+    }
+
+    pub fn is_host_stopping(&self) -> bool {
+        matches!(self.phase, Phase::StoppingHost(_))
+    }
+
+    /// Begins to stop the host's instances.
+    pub fn stop_host(&mut self) {
+        self.phase = Phase::StoppingHost(Instant::now());
+    }
+
+    /// Begins to wait for a change of primary that needs this agent. Returns whether there is one.
+    pub fn await_role_change(&mut self, state: &HostState, watchers: &Watchers) -> bool {
+        let is_needed = self.has_role_change(state, watchers);
+        if is_needed {
+            self.phase = Phase::AwaitingRoleChange(Instant::now());
+        }
+        is_needed
+    }
+
     /// Returns whether the host is shutting down, and it is the instance's turn to stop.
-    pub(super) fn stops_for_shutdown(&self, key: InstanceKey, instance: &Instance) -> bool {
-        let (Some(began), Some(live)) = (self.shutdown, self.runtime.get(&key)) else {
+    pub fn must_stop(&self, state: &HostState, instance: InstanceView<'_>) -> bool {
+        let Phase::StoppingHost(began) = self.phase else {
             return false;
         };
-        if !matches!(live.observed, ObservedState::Running(_)) || self.sandboxed.contains(&instance.driver) {
+        let InstanceView {
+            service,
+            record,
+            observation,
+            ..
+        } = instance;
+        if !matches!(observation.state, ObservedState::Running(_)) || instance.is_sandboxed {
             return false;
         }
-        let service = &self.services[&key.0];
-        let group = |instance: &Instance| instance.assignment.as_ref().and_then(|order| order.group.clone());
-        let is_handing_over = service.is_primary(instance)
-            && service
-                .group_of(instance)
-                .is_some_and(|view| view.peers.len() > 1)
+        let is_handing_over = service.is_primary(record)
+            && service.group_of(record).is_some_and(|view| view.peers.len() > 1)
             && began.elapsed() < HANDOVER_TIMEOUT;
-        let is_draining = drain_port(service, instance).is_some()
-            && !live.is_idle
-            && live
+        let is_draining = service.shutdown_drain_port(record).is_some()
+            && !observation.is_idle
+            && observation
                 .draining_since
                 .is_none_or(|since| since.elapsed() < DRAIN_TIMEOUT);
-        let component = group(instance).unwrap_or_default().component;
-        let is_needed = service.instances.iter().any(|(id, other)| {
-            group(other).is_some_and(|other| other.after.contains(&component))
-                && self.is_active((key.0, *id), other)
+        let component = group(instance)
+            .map(|group| group.component.clone())
+            .unwrap_or_default();
+        let is_needed = state.instances(instance.key.0).any(|other| {
+            group(other).is_some_and(|group| group.after.contains(&component)) && other.is_active()
         });
-        let has_controller = self.monitor.controllers_attached.get() > 0;
-        !is_needed && !(has_controller && (is_handing_over || is_draining))
+        !is_needed && !(self.has_controller() && (is_handing_over || is_draining))
     }
 
     /// Returns whether the agent is stopping, and has nothing left to wait for.
-    pub(super) fn may_exit(&self) -> bool {
-        match self.exit_requested {
-            Some(since) => since.elapsed() >= ROLE_CHANGE_TIMEOUT || !self.awaits_role_change(),
-            None => self.has_shut_down(),
-        }
-    }
-
-    /// Returns whether a change of primary needs this agent. Without it, the group would have none until it returns.
-    pub(super) fn awaits_role_change(&self) -> bool {
-        self.monitor.controllers_attached.get() > 0
-            && self.runtime.keys().any(|key| self.is_changing_role(*key))
-    }
-
-    fn is_changing_role(&self, key: InstanceKey) -> bool {
-        let assignment = self
-            .instance(key)
-            .and_then(|instance| instance.assignment.as_ref());
-        let assigned = assignment.and_then(|assignment| assignment.group.as_ref());
-        let Some((assigned, watchers)) = assigned.zip(self.runtime[&key].watchers.as_ref()) else {
-            return false;
-        };
-        match assigned.action() {
-            RoleAction::RoleObserve => false,
-            RoleAction::RoleWatch | RoleAction::RoleFence | RoleAction::RoleDemote => true,
-            RoleAction::RolePromote | RoleAction::RoleFollow => {
-                let probed = watchers.group.as_ref().and_then(|group| group.role.as_ref());
-                probed.is_none_or(|role| role.action != assigned.action || role.term != assigned.term)
+    pub fn may_exit(&self, state: &HostState, watchers: &Watchers) -> bool {
+        match self.phase {
+            Phase::NotRequested => false,
+            Phase::AwaitingRoleChange(since) => {
+                since.elapsed() >= ROLE_CHANGE_TIMEOUT || !self.has_role_change(state, watchers)
+            }
+            Phase::StoppingHost(_) => {
+                state.drivers.were_all_polled() && !state.all_instances().any(runs_locally)
             }
         }
     }
 
-    /// Returns whether the host is shutting down, and none of its instances runs any longer.
-    fn has_shut_down(&self) -> bool {
-        let runs = |(key, live): (&InstanceKey, &super::RuntimeState)| {
-            let is_local = |instance: &Instance| !self.sandboxed.contains(&instance.driver);
-            (live.is_busy || matches!(live.observed, ObservedState::Running(_)))
-                && self.instance(*key).is_some_and(is_local)
-        };
-        self.shutdown.is_some()
-            && self.driver_options.len() == self.drivers.len()
-            && !self.runtime.iter().any(runs)
+    /// Returns whether a change of primary needs this agent. Without it, the group would have none until it returns.
+    fn has_role_change(&self, state: &HostState, watchers: &Watchers) -> bool {
+        self.has_controller()
+            && state
+                .all_instances()
+                .any(|instance| is_changing_role(instance, watchers))
     }
+
+    fn has_controller(&self) -> bool {
+        self.host.monitor.controllers_attached.get() > 0
+    }
+}
+
+fn group(instance: InstanceView<'_>) -> Option<&GroupAssignment> {
+    instance.record.assignment.as_ref()?.group.as_ref()
+}
+
+fn is_changing_role(instance: InstanceView<'_>, watchers: &Watchers) -> bool {
+    let Some((assigned, verdicts)) = group(instance).zip(watchers.verdicts(instance.key)) else {
+        return false;
+    };
+    match assigned.action() {
+        RoleAction::RoleObserve => false,
+        RoleAction::RoleWatch | RoleAction::RoleFence | RoleAction::RoleDemote => true,
+        RoleAction::RolePromote | RoleAction::RoleFollow => {
+            let probed = verdicts.group.as_ref().and_then(|group| group.role.as_ref());
+            probed.is_none_or(|role| role.action != assigned.action || role.term != assigned.term)
+        }
+    }
+}
+
+/// Returns whether an instance runs on the agent's machine, or has a step in flight there.
+fn runs_locally(instance: InstanceView<'_>) -> bool {
+    let observation = instance.observation;
+    (observation.is_busy || matches!(observation.state, ObservedState::Running(_))) && !instance.is_sandboxed
 }

@@ -8,6 +8,7 @@
 //! - If a driver's volume holds the data, the directory has only the log, and it stands for that volume.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::driver::{EraseVolumeRequest, Volume};
@@ -15,8 +16,12 @@ use proto::v1::DirectoryStatus;
 use tokio::time::Instant;
 use tonic::Request;
 
-use super::job::describe_status;
-use super::{Agent, Event};
+use super::driver_set::describe_status;
+use super::events::{Event, Jobs};
+use super::host::LocalHost;
+use super::services::Services;
+use super::setup::Setups;
+use super::state::{HostState, InstanceView};
 use crate::service::Service;
 use crate::start::StartId;
 use crate::volume;
@@ -44,8 +49,8 @@ pub struct Measurement {
 }
 
 /// The state of directories that is kept only in memory.
-#[derive(Default)]
 pub struct Volumes {
+    host: Arc<LocalHost>,
     /// The last measured size, and when to measure again.
     sizes: BTreeMap<(u32, u64), (u64, Instant)>,
     /// Services with a measurement in flight.
@@ -56,8 +61,22 @@ pub struct Volumes {
 }
 
 impl Volumes {
-    /// Returns whether a directory that an instance needs is being erased.
-    pub fn is_erasing(&self, space: u32, id: u64) -> bool {
+    pub fn new(host: Arc<LocalHost>) -> Volumes {
+        Volumes {
+            host,
+            sizes: BTreeMap::new(),
+            measuring: BTreeSet::new(),
+            erasing: BTreeSet::new(),
+            listed: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether a directory that the assigned start needs is being erased.
+    pub fn is_erasing(&self, instance: InstanceView<'_>) -> bool {
+        let Some(id) = instance.record.assigned_directory() else {
+            return false;
+        };
+        let space = instance.key.0;
         [Target::Data(id), Target::Shared]
             .iter()
             .any(|target| self.erasing.contains(&(space, *target)))
@@ -76,90 +95,55 @@ impl Volumes {
         });
         statuses.collect()
     }
-}
-
-impl Agent {
-    /// Returns the driver whose volume holds a directory's data.
-    fn volume_driver(&self, space: u32, id: u64) -> Option<&String> {
-        let directory = self.services.get(&space)?.directories.get(&id)?;
-        Some(&directory.driver).filter(|driver| !driver.is_empty())
-    }
 
     /// Records a driver's volumes, including those whose records were lost.
-    pub(super) fn apply_volumes(&mut self, driver: &str, poll_iteration: u64, volumes: &[Volume]) {
+    pub fn apply_poll(
+        &mut self,
+        state: &mut HostState,
+        driver: &str,
+        poll_iteration: u64,
+        volumes: &[Volume],
+    ) {
+        let may_list_removed = state.observations.may_list_removed(poll_iteration);
         for Volume { space, id, .. } in volumes {
-            if self.removed_iteration <= poll_iteration && self.volume_driver(*space, *id).is_none() {
-                let service = self.services.entry(*space).or_default();
+            if !may_list_removed && volume_driver(&state.services, *space, *id).is_none() {
+                let service = state.services.edit_or_create(*space);
                 service.directories.entry(*id).or_default().driver = driver.to_owned();
-                self.unsaved.insert(*space);
             }
         }
         let sizes = volumes
             .iter()
             .map(|volume| ((volume.space, volume.id), volume.bytes));
-        self.volumes.listed.insert(driver.to_owned(), sizes.collect());
-    }
-
-    /// Erases the volume that holds a directory's data, if there is one.
-    fn erase_volume(&self, space: u32, target: Target) -> impl Future<Output = Result<(), String>> + use<> {
-        let volume = match target {
-            Target::Data(id) => self.volume_driver(space, id).map(|name| {
-                let request = EraseVolumeRequest {
-                    call: self.call((space, id), StartId(0), "erase").0,
-                    volume: Some(Volume { space, id, bytes: 0 }),
-                };
-                (name.clone(), self.sandbox_driver(name), request)
-            }),
-            Target::Shared => None,
-        };
-        async move {
-            if let Some((name, driver, request)) = volume {
-                let driver = driver.ok_or_else(|| format!("driver {name:?} is not available"))?;
-                driver
-                    .erase_volume(Request::new(request))
-                    .await
-                    .map_err(describe_status)?;
-            }
-            Ok(())
-        }
+        self.listed.insert(driver.to_owned(), sizes.collect());
     }
 
     /// Removes a directory that an instance has left if it is empty, and otherwise retains it.
-    pub(super) async fn release_directory(&mut self, space: u32, id: u64) {
-        if self.services[&space].used_directories().contains(&id) {
+    pub async fn release(&mut self, services: &mut Services, space: u32, id: u64) {
+        if used_directories(services, space).contains(&id) {
             return;
         }
-        let home = self.store.paths(space, id).home;
-        let is_local = self.volume_driver(space, id).is_none();
-        match self
-            .env
-            .blocking
-            .run(move || {
-                if is_local {
-                    volume::remove_if_empty(&home)
-                } else {
-                    Ok(false)
-                }
-            })
-            .await
-            .flatten()
-        {
-            Ok(true) => return self.drop_directory(space, id),
+        let home = self.host.store.paths(space, id).home;
+        let is_local = volume_driver(services, space, id).is_none();
+        let remove = move || {
+            if is_local {
+                volume::remove_if_empty(&home)
+            } else {
+                Ok(false)
+            }
+        };
+        match self.host.env.blocking.run(remove).await.flatten() {
+            Ok(true) => return self.drop_directory(services, space, id),
             Ok(false) => tracing::info!(space, directory = id, "retaining the data of a removed instance"),
             Err(error) => {
                 tracing::warn!(space, directory = id, %error, "failed to remove an empty directory")
             }
         }
-        self.volumes
-            .sizes
-            .entry((space, id))
-            .or_insert((0, Instant::now()))
-            .1 = Instant::now();
+        self.sizes.entry((space, id)).or_insert((0, Instant::now())).1 = Instant::now();
     }
 
     /// Starts the erasures and measurements that are due. The service must have been persisted.
-    pub(super) fn sync_volumes(&mut self, space: u32) {
-        let Some(service) = self.services.get(&space) else {
+    pub fn sync(&mut self, state: &HostState, space: u32, setups: &mut Setups, jobs: &mut Jobs) {
+        let Some(service) = state.services.get(space) else {
             return;
         };
         let used = service.used_directories();
@@ -175,54 +159,53 @@ impl Agent {
             };
             if is_retained && service.must_erase(id) {
                 targets.push(Target::Data(id));
-            } else if self.volumes.sizes.entry((space, id)).or_insert((0, first)).1 <= now {
+            } else if self.sizes.entry((space, id)).or_insert((0, first)).1 <= now {
                 due.push((id, is_retained));
             }
         }
         if service.has_shared
             && service.is_deleted()
             && service.instances.is_empty()
-            && !self.setups.is_busy(space)
+            && !setups.is_busy(space)
         {
             targets.push(Target::Shared);
         }
         // If records were lost, only a driver knows which instances are still running.
-        if self.driver_options.len() == self.drivers.len() {
-            targets.into_iter().for_each(|target| self.erase(space, target));
+        if state.drivers.were_all_polled() {
+            for target in targets {
+                self.erase(state, space, target, setups, jobs);
+            }
         }
-        if !due.is_empty() && self.volumes.measuring.insert(space) {
-            self.measure(space, due);
+        if !due.is_empty() && self.measuring.insert(space) {
+            self.measure(&state.services, space, due, jobs);
         }
     }
 
-    pub(super) fn finish_erasure(&mut self, space: u32, target: Target, is_erased: bool) {
-        self.volumes.erasing.remove(&(space, target));
-        if matches!(target, Target::Data(id) if self.volume_driver(space, id).is_some()) {
-            self.removed_iteration = self.iteration;
+    pub fn finish_erasure(&mut self, state: &mut HostState, space: u32, target: Target, is_erased: bool) {
+        self.erasing.remove(&(space, target));
+        let services = &mut state.services;
+        if matches!(target, Target::Data(id) if volume_driver(services, space, id).is_some()) {
+            state.observations.record_removal();
         }
-        self.dirty.insert(space);
-        let Some(service) = self.services.get_mut(&space).filter(|_| is_erased) else {
+        let Some(service) = services.get(space).filter(|_| is_erased) else {
             return;
         };
         match target {
             // An instance has been assigned to the directory in the meantime.
             Target::Data(id) if service.used_directories().contains(&id) => {}
-            Target::Data(id) => self.drop_directory(space, id),
-            Target::Shared => {
-                service.has_shared = false;
-                self.unsaved.insert(space);
-            }
+            Target::Data(id) => self.drop_directory(services, space, id),
+            Target::Shared => services.edit(space).expect("the service exists").has_shared = false,
         }
     }
 
-    pub(super) fn finish_measurement(&mut self, space: u32, measurements: Vec<Measurement>) {
-        self.volumes.measuring.remove(&space);
-        self.dirty.insert(space);
-        let used = self
-            .services
-            .get(&space)
-            .map(Service::used_directories)
-            .unwrap_or_default();
+    pub fn finish_measurement(
+        &mut self,
+        services: &mut Services,
+        space: u32,
+        measurements: Vec<Measurement>,
+    ) {
+        self.measuring.remove(&space);
+        let used = used_directories(services, space);
         for Measurement {
             id,
             bytes,
@@ -231,38 +214,37 @@ impl Agent {
         {
             if bytes.is_none() && was_retained && !used.contains(&id) {
                 // An operator has deleted it.
-                self.drop_directory(space, id);
-            } else if let Some(size) = self.volumes.sizes.get_mut(&(space, id)) {
+                self.drop_directory(services, space, id);
+            } else if let Some(size) = self.sizes.get_mut(&(space, id)) {
                 size.0 = bytes.unwrap_or(0);
             }
         }
     }
 
-    fn drop_directory(&mut self, space: u32, id: u64) {
-        self.volumes.sizes.remove(&(space, id));
-        if let Some(service) = self.services.get_mut(&space) {
+    fn drop_directory(&mut self, services: &mut Services, space: u32, id: u64) {
+        self.sizes.remove(&(space, id));
+        if let Some(service) = services.edit(space) {
             service.directories.remove(&id);
-            self.unsaved.insert(space);
         }
     }
 
-    fn erase(&mut self, space: u32, target: Target) {
-        if !self.volumes.erasing.insert((space, target)) {
+    fn erase(&mut self, state: &HostState, space: u32, target: Target, setups: &mut Setups, jobs: &mut Jobs) {
+        if !self.erasing.insert((space, target)) {
             return;
         }
         let home = match target {
-            Target::Data(id) => Some(self.store.paths(space, id).home),
+            Target::Data(id) => Some(self.host.store.paths(space, id).home),
             Target::Shared => {
-                self.setups.reset(space);
+                setups.reset(space);
                 None
             }
         };
-        let templates = self.store.templates(space);
-        let setup_tag = home.is_none().then(|| self.setup_tag(space));
-        let blocking = self.env.blocking;
-        let runner = self.runner.clone();
-        let erase_volume = self.erase_volume(space, target);
-        self.spawn_job(async move {
+        let templates = self.host.store.templates(space);
+        let setup_tag = home.is_none().then(|| self.host.setup_tag(space));
+        let blocking = self.host.env.blocking;
+        let runner = self.host.runner.clone();
+        let erase_volume = erase_volume(state, space, target);
+        jobs.spawn(async move {
             let records = templates.root.clone();
             if let Some(tag) = setup_tag
                 && blocking.run(move || records.exists()).await.unwrap_or(true)
@@ -293,18 +275,15 @@ impl Agent {
         });
     }
 
-    fn measure(&mut self, space: u32, due: Vec<(u64, bool)>) {
+    fn measure(&mut self, services: &Services, space: u32, due: Vec<(u64, bool)>, jobs: &mut Jobs) {
         let mut homes = Vec::new();
         let mut listed = Vec::new();
         for (id, was_retained) in due {
-            if let Some(size) = self.volumes.sizes.get_mut(&(space, id)) {
+            if let Some(size) = self.sizes.get_mut(&(space, id)) {
                 size.1 = Instant::now() + MEASUREMENT_INTERVAL;
             }
-            match self
-                .volume_driver(space, id)
-                .map(|driver| self.volumes.listed.get(driver))
-            {
-                None => homes.push((id, was_retained, self.store.paths(space, id).home)),
+            match volume_driver(services, space, id).map(|driver| self.listed.get(driver)) {
+                None => homes.push((id, was_retained, self.host.store.paths(space, id).home)),
                 Some(Some(sizes)) => listed.push(Measurement {
                     id,
                     bytes: sizes.get(&(space, id)).copied(),
@@ -322,10 +301,51 @@ impl Agent {
             });
             each.chain(listed).collect()
         };
-        let blocking = self.env.blocking;
-        self.spawn_job(async move {
+        let blocking = self.host.env.blocking;
+        jobs.spawn(async move {
             let measurements = blocking.run(measure).await.unwrap_or_default();
             Event::Measured { space, measurements }
         });
+    }
+}
+
+fn used_directories(services: &Services, space: u32) -> BTreeSet<u64> {
+    services
+        .get(space)
+        .map(Service::used_directories)
+        .unwrap_or_default()
+}
+
+/// Returns the driver whose volume holds a directory's data.
+fn volume_driver(services: &Services, space: u32, id: u64) -> Option<&String> {
+    let directory = services.get(space)?.directories.get(&id)?;
+    Some(&directory.driver).filter(|driver| !driver.is_empty())
+}
+
+/// Erases the volume that holds a directory's data, if there is one.
+fn erase_volume(
+    state: &HostState,
+    space: u32,
+    target: Target,
+) -> impl Future<Output = Result<(), String>> + use<> {
+    let volume = match target {
+        Target::Data(id) => volume_driver(&state.services, space, id).map(|name| {
+            let request = EraseVolumeRequest {
+                call: state.drivers.call((space, id), StartId(0), "erase").0,
+                volume: Some(Volume { space, id, bytes: 0 }),
+            };
+            (name.clone(), state.drivers.sandbox_driver(name), request)
+        }),
+        Target::Shared => None,
+    };
+    async move {
+        if let Some((name, driver, request)) = volume {
+            let driver = driver.ok_or_else(|| format!("driver {name:?} is not available"))?;
+            driver
+                .erase_volume(Request::new(request))
+                .await
+                .map_err(describe_status)?;
+        }
+        Ok(())
     }
 }

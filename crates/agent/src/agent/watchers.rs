@@ -1,94 +1,159 @@
 //! The tasks that accompany a running start: its readiness probe, and its supervisor if it is in a group.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proto::v1::probe::Ask as ProbeAction;
 use tokio::sync::watch;
 
+use super::InstanceKey;
 use super::context::InstanceContext;
-use super::{Agent, Event, InstanceKey};
+use super::events::{Event, EventSender};
+use super::host::LocalHost;
+use super::secrets::Secrets;
+use super::state::InstanceView;
 use crate::command_runner::{InstanceCommands, ProcessRunner};
 use crate::exec::marker::{self, ProcessMarker};
 use crate::group::hooks::HookRunner;
 use crate::group::supervisor::supervise;
 use crate::group::{GroupInput, GroupStatus};
 use crate::probe::{self, ProbeTarget, Readiness};
-use crate::service::Instance;
 use crate::start::StartId;
 use crate::step::ObservedState;
 use crate::task::ScopedTask;
 
-/// The tasks of one start and their latest results. Dropping this cancels them.
+/// The tasks of all running starts.
 pub struct Watchers {
+    host: Arc<LocalHost>,
+    events: EventSender,
+    watched: BTreeMap<InstanceKey, WatchedStart>,
+}
+
+/// The latest results of a start's tasks.
+pub struct Verdicts {
     pub start: StartId,
     /// The readiness probe's verdict, once there is one.
     pub ready: Option<Readiness>,
     /// `None` until the supervisor has checked what an earlier agent left.
     pub group: Option<GroupStatus>,
+}
+
+/// The tasks of one start. Dropping this cancels them.
+struct WatchedStart {
+    verdicts: Verdicts,
     probe: Option<ScopedTask>,
     supervisor: Option<(watch::Sender<Arc<GroupInput>>, ScopedTask)>,
 }
 
-impl Agent {
-    /// Starts the tasks of running instances and cancels those of all others. If the service `has_changed`,
-    /// passes the persisted assignments on.
-    pub(super) fn sync_watchers(&mut self, space: u32, has_changed: bool) {
-        let Some(service) = self.services.get(&space) else {
-            return;
-        };
-        for (id, instance) in &service.instances {
-            let key = (space, *id);
-            let start = StartId(instance.start);
-            let has_secrets = self.has_secrets(key, instance);
-            let Some(live) = self.runtime.get_mut(&key) else {
-                continue;
-            };
-            let should_run = instance.assignment.as_ref().is_some_and(|order| order.runs);
-            let current = live.watchers.take().filter(|watchers| watchers.start == start);
-            if !should_run || !has_secrets || live.observed != ObservedState::Running(start) {
-                continue;
-            }
-            let just_started = live.launched == Some(start);
-            let mut watchers = current.unwrap_or_else(|| self.start_watchers(key, instance, just_started));
-            if has_changed {
-                self.update_watchers(key, instance, &mut watchers);
-            }
-            self.runtime.entry(key).or_default().watchers = Some(watchers);
+impl Watchers {
+    pub fn new(host: Arc<LocalHost>, events: EventSender) -> Watchers {
+        Watchers {
+            host,
+            events,
+            watched: BTreeMap::new(),
         }
     }
 
-    fn start_watchers(&self, key: InstanceKey, instance: &Instance, just_started: bool) -> Watchers {
-        let context = self.context(key, instance);
-        let start = StartId(instance.start);
-        let probe = self.start_probe(key, instance, &context, just_started);
-        let supervisor = self.start_supervisor(key, start, context);
-        Watchers {
+    /// Returns the results for the start that is being watched, which need not be the assigned one.
+    pub fn verdicts(&self, key: InstanceKey) -> Option<&Verdicts> {
+        self.watched.get(&key).map(|watched| &watched.verdicts)
+    }
+
+    /// Records a probe's verdict. Returns false if the start's tasks have been cancelled since.
+    pub fn set_readiness(&mut self, key: InstanceKey, start: StartId, ready: Readiness) -> bool {
+        self.record(key, start, |verdicts| verdicts.ready = Some(ready))
+    }
+
+    /// Like [`Watchers::set_readiness`] for a supervisor's status.
+    pub fn set_group_status(&mut self, key: InstanceKey, start: StartId, status: GroupStatus) -> bool {
+        self.record(key, start, |verdicts| verdicts.group = Some(status))
+    }
+
+    /// Cancels an instance's tasks.
+    pub fn remove(&mut self, key: InstanceKey) {
+        self.watched.remove(&key);
+    }
+
+    /// Starts an instance's tasks if it is running, and otherwise cancels them. If its service `has_changed`,
+    /// passes the persisted assignment on. A context is costly, so `context` is called only when one is needed.
+    pub fn sync(
+        &mut self,
+        instance: InstanceView<'_>,
+        secrets: &Secrets,
+        has_changed: bool,
+        context: impl Fn() -> InstanceContext,
+    ) {
+        let start = instance.start();
+        let should_run = instance
+            .record
+            .assignment
+            .as_ref()
+            .is_some_and(|order| order.runs);
+        let current = self.watched.remove(&instance.key);
+        let current = current.filter(|watched| watched.verdicts.start == start);
+        if !should_run
+            || !secrets.has_all(instance)
+            || instance.observation.state != ObservedState::Running(start)
+        {
+            return;
+        }
+        let mut watched = current.unwrap_or_else(|| self.start(instance, context()));
+        if has_changed {
+            self.update(instance, &mut watched, context);
+        }
+        self.watched.insert(instance.key, watched);
+    }
+
+    fn record(&mut self, key: InstanceKey, start: StartId, change: impl FnOnce(&mut Verdicts)) -> bool {
+        let watched = self.watched.get_mut(&key);
+        let Some(watched) = watched.filter(|watched| watched.verdicts.start == start) else {
+            return false;
+        };
+        change(&mut watched.verdicts);
+        true
+    }
+
+    fn start(&self, instance: InstanceView<'_>, context: InstanceContext) -> WatchedStart {
+        let start = instance.start();
+        let just_started = instance.observation.launched == Some(start);
+        let probe = self.start_probe(instance, &context, just_started);
+        let supervisor = self.start_supervisor(instance, context);
+        let verdicts = Verdicts {
             start,
             ready: match probe {
                 None => Some(Ok(())),
                 Some(_) => just_started.then_some(Err(String::new())),
             },
             group: supervisor.is_none().then(GroupStatus::default),
+        };
+        WatchedStart {
+            verdicts,
             probe,
             supervisor,
         }
     }
 
-    fn update_watchers(&self, key: InstanceKey, instance: &Instance, watchers: &mut Watchers) {
-        let Some((inputs, _)) = &watchers.supervisor else {
+    fn update(
+        &self,
+        instance: InstanceView<'_>,
+        watched: &mut WatchedStart,
+        context: impl Fn() -> InstanceContext,
+    ) {
+        let Some((inputs, _)) = &watched.supervisor else {
             return;
         };
-        let mut context = self.context(key, instance);
+        let mut context = context();
         let old = inputs.borrow().clone();
         let Some(input) = context.group.take().filter(|input| *input != *old) else {
             return;
         };
         let action = instance
+            .record
             .launch()
             .and_then(|launch| launch.probe.as_ref()?.ask.as_ref());
         if matches!(action, Some(ProbeAction::Exec(_))) && input.environment != old.environment {
             // The last verdict stands until the new probe reaches one.
-            watchers.probe = self.start_probe(key, instance, &context, false);
+            watched.probe = self.start_probe(instance, &context, false);
         }
         inputs.send_replace(Arc::new(input));
     }
@@ -96,27 +161,28 @@ impl Agent {
     /// Starts an instance's readiness probe, if it has one.
     fn start_probe(
         &self,
-        key: InstanceKey,
-        instance: &Instance,
+        instance: InstanceView<'_>,
         context: &InstanceContext,
         just_started: bool,
     ) -> Option<ScopedTask> {
-        let launch = instance.launch()?;
+        let key = instance.key;
+        let start = instance.start();
+        let launch = instance.record.launch()?;
         let probe = launch.probe.clone()?;
         let mark = ProcessMarker {
             space: key.0,
             instance: key.1,
-            number: instance.start,
+            number: start.0,
         };
         let target = ProbeTarget {
             name: context.name.clone(),
-            tag: mark.probe_tag(&marker::owner(self.uid)),
-            address: self.address(key, instance).to_owned(),
+            tag: mark.probe_tag(&marker::owner(self.host.uid)),
+            address: context.address.clone(),
             runner: match &context.sandbox {
                 Some(sandbox) => sandbox.clone(),
-                None => Arc::new(ProcessRunner(self.env.clone())),
+                None => Arc::new(ProcessRunner(self.host.env.clone())),
             },
-            ports: instance.ports.clone(),
+            ports: instance.record.ports.clone(),
             default_port: launch
                 .ports
                 .first()
@@ -128,29 +194,29 @@ impl Agent {
             redactor: context.secrets.redactor.clone(),
         };
         let events = self.events.clone();
-        let start = StartId(instance.start);
-        let report = move |ready| {
-            let events = events.clone();
-            async move {
-                // Fails only if the agent has stopped.
-                let _ = events.send(Event::ReadinessChanged { key, start, ready }).await;
-            }
-        };
-        let failures = self.monitor.probe_failures.clone();
-        let probe = probe::watch(self.env.clone(), probe, target, just_started, failures, report);
+        let report = move |ready| events.send(Event::ReadinessChanged { key, start, ready });
+        let failures = self.host.monitor.probe_failures.clone();
+        let probe = probe::watch(
+            self.host.env.clone(),
+            probe,
+            target,
+            just_started,
+            failures,
+            report,
+        );
         Some(ScopedTask::spawn(probe))
     }
 
     /// Starts an instance's supervisor, if it is in a group.
     fn start_supervisor(
         &self,
-        key: InstanceKey,
-        start: StartId,
+        instance: InstanceView<'_>,
         mut context: InstanceContext,
     ) -> Option<(watch::Sender<Arc<GroupInput>>, ScopedTask)> {
         let (sender, inputs) = watch::channel(Arc::new(context.group.take()?));
-        let [hook_tag, probe_tag] = self.command_tags(key);
-        let service = &self.services[&key.0];
+        let InstanceView { key, service, .. } = instance;
+        let start = instance.start();
+        let [hook_tag, probe_tag] = self.host.command_tags(key);
         let runner = HookRunner {
             service: proto::v1::ArchiveFile {
                 namespace: service.namespace.clone(),
@@ -159,27 +225,23 @@ impl Agent {
                 ..Default::default()
             },
             start,
-            hooks: self.commands(&context, hook_tag),
+            hooks: context.commands(&self.host, hook_tag),
             probes: InstanceCommands {
                 log_home: None,
-                ..self.commands(&context, probe_tag)
+                ..context.commands(&self.host, probe_tag)
             },
             name: context.name,
             paths: context.paths,
             sandbox: context.sandbox,
-            transfer: self.transfer.clone(),
-            blocking: self.env.blocking,
-            net: self.env.net.clone(),
-            monitor: self.monitor.clone(),
+            transfer: self.host.transfer.clone(),
+            blocking: self.host.env.blocking,
+            net: self.host.env.net.clone(),
+            monitor: self.host.monitor.clone(),
         };
         let events = self.events.clone();
         let report = move |status| {
-            let events = events.clone();
             let status = Box::new(status);
-            async move {
-                // Fails only if the agent has stopped.
-                let _ = events.send(Event::GroupChanged { key, start, status }).await;
-            }
+            events.send(Event::GroupChanged { key, start, status })
         };
         Some((sender, ScopedTask::spawn(supervise(runner, inputs, report))))
     }

@@ -4,44 +4,41 @@ use proto::v1::{Prefetch, PrefetchStatus};
 use tokio::time::sleep;
 use types::limits::SERVICE_TEXT_BYTES;
 
-use super::{Job, Work};
-use crate::agent::{Agent, RETRY_DELAY};
+use super::{Job, Setups, Work};
+use crate::agent::RETRY_DELAY;
+use crate::agent::state::{HostState, InstanceView};
 use crate::cancel::Cancellation;
 use crate::disk::PrepareError;
-use crate::service::Instance;
 
-impl Agent {
-    /// Returns the download that the service's assignments ask for. That of the newest version wins.
-    pub(super) fn requested_prefetch(&self, space: u32) -> Option<&Prefetch> {
-        let instances = self.services.get(&space)?.instances.values();
-        let requests = instances.filter_map(|instance| instance.assignment.as_ref()?.prefetch.as_ref());
-        requests.max_by_key(|prefetch| prefetch.version)
-    }
+/// Returns the download that a service's assignments ask for. That of the newest version wins.
+pub fn requested_prefetch(state: &HostState, space: u32) -> Option<&Prefetch> {
+    let instances = state.services.get(space)?.instances.values();
+    let requests = instances.filter_map(|instance| instance.assignment.as_ref()?.prefetch.as_ref());
+    requests.max_by_key(|prefetch| prefetch.version)
+}
 
-    pub(in crate::agent) fn prefetch_status(
-        &self,
-        space: u32,
-        instance: &Instance,
-    ) -> Option<PrefetchStatus> {
-        let requested = instance.assignment.as_ref()?.prefetch.as_ref()?;
-        let (done, status) = self.setups.prefetched.get(&space)?;
+impl Setups {
+    /// Returns the result of the download that an instance's assignment asks for, once there is one.
+    pub fn prefetch_status(&self, instance: InstanceView<'_>) -> Option<PrefetchStatus> {
+        let requested = instance.record.assignment.as_ref()?.prefetch.as_ref()?;
+        let (done, status) = self.prefetched.get(&instance.key.0)?;
         (done == requested).then(|| status.clone())
     }
 
-    pub(super) fn start_prefetch(&mut self, space: u32) {
-        let requested = self.requested_prefetch(space).cloned();
-        let last = self.setups.prefetched.get(&space);
+    pub(super) fn start_prefetch(&mut self, state: &HostState, space: u32) {
+        let requested = requested_prefetch(state, space).cloned();
+        let last = self.prefetched.get(&space);
         let last = last.filter(|(done, _)| Some(done) == requested.as_ref());
         let failures = last.map(|(_, status)| status.failures);
         if failures.is_none() {
-            self.setups.prefetched.remove(&space);
+            self.prefetched.remove(&space);
         }
         let Some(prefetch) = requested.filter(|_| failures != Some(0)) else {
             return;
         };
         let (guard, cancellation) = Cancellation::new();
         let artifacts = self.artifacts.clone();
-        let cache = self.store.templates(space).artifacts();
+        let cache = self.host.store.templates(space).artifacts();
         let files = prefetch.artifacts.clone();
         let download = async move {
             cancellation
@@ -52,9 +49,9 @@ impl Agent {
         let job = Job {
             work: Work::Prefetch(prefetch),
             guard: Some(guard),
-            _task: self.spawn_setup_job(space, download),
+            _task: self.spawn_job(space, download),
         };
-        self.setups.jobs.insert(space, job);
+        self.jobs.insert(space, job);
     }
 
     pub(super) fn finish_prefetch(
@@ -64,7 +61,6 @@ impl Agent {
         outcome: Result<(), PrepareError>,
     ) {
         let earlier = self
-            .setups
             .prefetched
             .get(&space)
             .map_or(0, |(_, status)| status.failures);
@@ -81,6 +77,6 @@ impl Agent {
                 status.error = error[..error.floor_char_boundary(SERVICE_TEXT_BYTES)].to_owned();
             }
         }
-        self.setups.prefetched.insert(space, (prefetch, status));
+        self.prefetched.insert(space, (prefetch, status));
     }
 }

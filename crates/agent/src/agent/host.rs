@@ -1,0 +1,50 @@
+//! What the parts of an agent share, and what does not change while it runs.
+
+use std::sync::Arc;
+
+use env::Env;
+
+use super::InstanceKey;
+use crate::backup::Transfer;
+use crate::command_runner::CommandRunner;
+use crate::config::Config;
+use crate::environment::HostEnvironment;
+use crate::exec::marker::{self, ProcessMarker};
+use crate::monitor::Monitor;
+use crate::store::Store;
+
+/// The host's identity, configuration and interfaces.
+///
+/// A background task takes clones of the fields that it needs. If it held this, the data directory would stay
+/// locked after the agent has stopped.
+pub struct LocalHost {
+    /// The host's id.
+    pub uid: u64,
+    pub boot_id: String,
+    pub config: Config,
+    pub environment: HostEnvironment,
+    pub env: Env,
+    pub store: Store,
+    pub monitor: Monitor,
+    /// Runs commands on the agent's machine.
+    pub runner: Arc<dyn CommandRunner>,
+    pub transfer: Transfer,
+}
+
+impl LocalHost {
+    /// Returns the tags of an instance's hooks and of its role probe. They are the same for all its starts.
+    pub fn command_tags(&self, (space, instance): InstanceKey) -> [u64; 2] {
+        let owner = marker::owner(self.uid);
+        let mark = ProcessMarker {
+            space,
+            instance,
+            number: 0,
+        };
+        [mark.hook_tag(&owner), mark.role_probe_tag(&owner)]
+    }
+
+    /// Returns the tag of a service's `setup`. No instance has the id 0.
+    pub fn setup_tag(&self, space: u32) -> u64 {
+        self.command_tags((space, 0))[0]
+    }
+}
