@@ -73,6 +73,11 @@ impl<'de> IntoDeserializer<'de, Error> for &'de Node {
     }
 }
 
+/// Every table goes through this one type, because the visitors of a service file are compiled again for each other.
+fn table(fields: &[(String, Node)]) -> MapDeserializer<'_, impl Iterator<Item = (&str, &Node)>, Error> {
+    MapDeserializer::new(fields.iter().map(|(name, value)| (name.as_str(), value)))
+}
+
 impl<'de> Deserializer<'de> for &'de Node {
     type Error = Error;
 
@@ -81,10 +86,7 @@ impl<'de> Deserializer<'de> for &'de Node {
             Node::Null => visitor.visit_unit(),
             Node::Scalar { value, .. } => value.deserialize_any(visitor),
             Node::List(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
-            Node::Table(fields) => {
-                let fields = fields.iter().map(|(name, value)| (name.as_str(), value));
-                MapDeserializer::new(fields).deserialize_any(visitor)
-            }
+            Node::Table(fields) => table(fields).deserialize_any(visitor),
         }
     }
 
@@ -127,7 +129,7 @@ impl<'de> Deserializer<'de> for &'de Node {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self {
             Node::List(_) | Node::Null => self.deserialize_any(visitor),
-            _ => SeqDeserializer::new(std::iter::once(self)).deserialize_any(visitor),
+            _ => SeqDeserializer::new(std::slice::from_ref(self).iter()).deserialize_any(visitor),
         }
     }
 
@@ -139,7 +141,7 @@ impl<'de> Deserializer<'de> for &'de Node {
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self {
-            Node::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(&str, &Node)>())),
+            Node::Null => table(&[]).deserialize_any(visitor),
             _ => self.deserialize_any(visitor),
         }
     }

@@ -6,7 +6,6 @@ use crate::file::COMPONENT_FIELDS;
 use crate::node::Node;
 use crate::{FieldError, File, Syntax};
 use saphyr::{MarkedYaml, Scalar, YamlData, YamlLoader};
-use serde::Deserialize;
 use serde_json::Number;
 use std::sync::Arc;
 use toml::Spanned;
@@ -326,8 +325,10 @@ fn component_of(path: &str) -> Option<&str> {
 /// Returns whether the last name in `path` is a field of the enclosing component, or else of the service.
 fn is_outer_field(path: &str) -> bool {
     let name = path.rsplit('.').next().unwrap_or_default();
-    let result = File::deserialize(&Node::Table(vec![(name.to_owned(), Node::Null)]));
-    let is_unknown = result.is_err_and(|error| FieldError::new("", error).is_unknown_field());
+    let table = Node::Table(vec![(name.to_owned(), Node::Null)]);
+    // `File::deserialize` would do, but would compile the visitors of all tables once more.
+    let result: Result<File, _> = serde_path_to_error::deserialize(&table);
+    let is_unknown = result.is_err_and(|error| FieldError::new("", error.inner()).is_unknown_field());
     !is_unknown && (component_of(path).is_some() || !COMPONENT_FIELDS.contains(&name))
 }
 
