@@ -9,7 +9,7 @@
 //! history without any dependencies as inconclusive; every order of such a history is valid, so it passes
 //! here.
 //!
-//! `tests/appends` compares this checker with a brute-force search.
+//! `tests/it/appends.rs` compares this checker with a brute-force search.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Small hand-written histories, one property each. `tests/appends` has the randomized tests.
+//! Small hand-written histories, one property each. `tests/it/appends.rs` has the randomized tests.
 
 use super::*;
 

@@ -2,7 +2,6 @@
 //! session retries. At random points it checkpoints the records, and replaying the log from there must give
 //! the same bytes.
 
-#[path = "model/reference.rs"]
 mod reference;
 
 use bytes::Bytes;

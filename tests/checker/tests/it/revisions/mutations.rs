@@ -3,7 +3,7 @@
 use checker::history::Outcome;
 use checker::revision::{Body, Event, KvPair, Operation, Request, Response};
 
-use crate::generate::{Case, key, value};
+use super::generate::{Case, key, value};
 use crate::numbers::SplitMix64;
 
 /// Mutates a case. Does nothing if there is no suitable target.

@@ -8,8 +8,8 @@
 use checker::append::{Step, Transaction};
 use checker::history::Outcome;
 
+use super::read_result;
 use crate::numbers::SplitMix64;
-use crate::read_result;
 
 /// Mutates a history. Does nothing if there is no suitable target.
 pub type Mutation = fn(&mut Vec<Transaction>, &mut SplitMix64);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use checker::append::{self, Step, Transaction};
 use checker::history::Outcome;
 
-use crate::generate;
+use super::generate;
 use crate::numbers::SplitMix64;
 
 /// Applies a mutation at a random suitable position. Returns `None` if there is none.
@@ -68,7 +68,7 @@ fn pick<T>(mut all: Vec<T>, rng: &mut SplitMix64) -> Option<T> {
 /// Modifies the result of one read.
 fn change(history: &mut [Transaction], read: &Read, mutate: impl FnOnce(&mut Vec<u64>)) {
     if let Outcome::Ok(steps) = &mut history[read.at].outcome
-        && let Some(observed) = crate::read_result(&mut steps[read.step])
+        && let Some(observed) = super::read_result(&mut steps[read.step])
     {
         mutate(observed);
     }

@@ -5,16 +5,14 @@ use std::collections::BTreeMap;
 
 use checker::{Verdict, revision};
 
+use crate::numbers::SplitMix64;
 use brute::OracleVerdict;
 use generate::Case;
 use mutations::MUTATIONS;
-use numbers::SplitMix64;
 
 mod brute;
 mod generate;
 mod mutations;
-#[path = "../../src/numbers.rs"]
-mod numbers;
 
 /// Asserts that the checker agrees with brute force, and returns the verdict.
 fn compare(case: &Case, label: &str) -> OracleVerdict {

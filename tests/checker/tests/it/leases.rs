@@ -7,12 +7,10 @@ use checker::Verdict;
 use checker::history::Outcome;
 use checker::lease::{self, LeaseTiming, Request, Response};
 
+use crate::numbers::SplitMix64;
 use brute::{Op, OracleVerdict};
-use numbers::SplitMix64;
 
 mod brute;
-#[path = "../../src/numbers.rs"]
-mod numbers;
 
 const GRANT_NS: u64 = 2;
 

@@ -4,7 +4,7 @@
 use checker::history::Outcome;
 use checker::revision::{Compare, Operation, Request};
 
-use crate::brute::{Log, World};
+use super::brute::{Log, World};
 use crate::numbers::SplitMix64;
 
 /// A history and its event log.

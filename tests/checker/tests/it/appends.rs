@@ -3,15 +3,13 @@
 
 use checker::append::{self, Step, Transaction};
 
+use crate::numbers::SplitMix64;
 use mutations::MUTATIONS;
-use numbers::SplitMix64;
 
 mod brute;
 mod generate;
 mod long;
 mod mutations;
-#[path = "../../src/numbers.rs"]
-mod numbers;
 
 /// Returns the result of a read step, for mutation.
 fn read_result(step: &mut Step) -> Option<&mut Vec<u64>> {

@@ -4,13 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use crate::numbers::SplitMix64;
 use checker::Verdict;
 use checker::history::Outcome;
 use checker::revision::{self, Body, Event, KvPair, Operation, Request, Response};
-use numbers::SplitMix64;
-
-#[path = "../src/numbers.rs"]
-mod numbers;
 
 const OPERATIONS: u64 = 2_000_000;
 const KEYS: u64 = 10_000;

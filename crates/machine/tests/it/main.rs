@@ -1,0 +1,4 @@
+//! Model tests of the state machine.
+
+mod model;
+mod snapshots;

@@ -1,0 +1,4 @@
+//! Tests that run the `sim` program.
+
+mod determinism;
+mod steps;
