@@ -1,4 +1,4 @@
-"""Runs the commands of the README's tour and of three pages of the manual against a real cluster.
+"""Runs the commands of the README's tour and of five pages of the manual against a real cluster.
 
     HOLDFAST_BIN=path/to/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
@@ -241,6 +241,12 @@ class ManualTest(unittest.TestCase):
 
     def test_getting_started(self) -> None:
         self.follow("docs/start/getting-started.md")
+
+    def test_services(self) -> None:
+        self.follow("docs/guides/services.md")
+
+    def test_guard(self) -> None:
+        self.follow("docs/guides/guard.md")
 
     def test_changes(self) -> None:
         self.follow("docs/guides/changes.md")
