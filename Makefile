@@ -1,6 +1,7 @@
 # Run `make` to list the targets.
 #
-# Development and tests share cargo's dev profile. What is shipped or benchmarked uses profile dist, with link-time
+# `make run` uses cargo's dev profile, and tests use the test profile, which optimises a few crates. Both put their programs
+# in the directory debug, where the last build wins. What is shipped or benchmarked uses profile dist, with link-time
 # optimisation. Every cargo call selects the whole workspace, because a narrower selection changes the features of
 # dependencies and would compile them again; cargo still builds only what the requested binary or test needs.
 
@@ -14,6 +15,7 @@ export PATH := $(HOME)/.cargo/bin:$(PATH):/usr/sbin
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/holdfast/target
 
 CARGO := scripts/cargo.sh
+TEST_BUILD := $(CARGO) build --profile test --locked --workspace
 BIN := $(CARGO_TARGET_DIR)/dist/holdfast
 DEV := $(CARGO_TARGET_DIR)/debug
 TOOLS := $(dir $(CARGO_TARGET_DIR))tools/bin
@@ -61,7 +63,7 @@ demo-outage: dev ## kill instances of a web service and Redis while all controll
 	@scripts/install-deps.sh redis
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_outage.py $(OUTAGE)
 
-demo-elastic: dev ## add load and controllers until partitions split, then delete a prefix and restore it (about a minute)
+demo-elastic: test-binary ## add load and controllers until partitions split, then delete a prefix and restore it (about a minute)
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_elastic.py
 
 build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
@@ -76,7 +78,7 @@ dist: build ## build a tarball and a Debian package in $(CARGO_TARGET_DIR)/packa
 reference: dev ## regenerate docs/reference from the code
 	scripts/reference/pages.py $(DEV)/holdfast
 
-screenshots: dev ## take the console's screenshots in docs/images
+screenshots: test-binary ## take the console's screenshots in docs/images
 	@scripts/install-deps.sh console
 	$(CONSOLE_PYTHON) tests/integration/console/screenshots.py docs/images
 
@@ -84,15 +86,15 @@ image: build ## build the container image holdfast:latest
 	scripts/image.sh $(BIN)
 
 unit: ## run the unit tests of one crate: CRATE=orchestrator [FILTER=name]
-	$(CARGO) test --locked --lib -p $(or $(CRATE),$(error set CRATE)) $(BINARY_PACKAGES) -- $(FILTER)
+	$(CARGO) test --profile dev --locked --lib -p $(or $(CRATE),$(error set CRATE)) $(BINARY_PACKAGES) -- $(FILTER)
 
 lint: deps ## check formatting, clippy lints and the repository's layout
 	$(CARGO) fmt --all -- --check
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-	$(CARGO) build --locked --workspace --bin xtask
+	$(CARGO) clippy --locked --workspace --lib --bins --examples --tests -- -D warnings
+	$(TEST_BUILD) --bin xtask
 	CARGO_MANIFEST_DIR=$(CURDIR)/xtask $(DEV)/xtask tidy
 
-check: deps-test lint dev ## run the lints, then check Python, recipes, docs/reference and dependencies; changes nothing
+check: deps-test lint test-binary ## run the lints, then check Python, recipes, docs/reference and dependencies; changes nothing
 	scripts/check-python.sh
 	shellcheck --external-sources recipes/*/*.sh
 	scripts/reference/pages.py --check $(DEV)/holdfast
@@ -111,25 +113,37 @@ quick: lint ## run the lints, the fast unit tests and a smoke test
 	scripts/test-rust.sh quick
 
 test: ## run all checks and tests, except those of test-integration, and list what was skipped
-	@scripts/list-skips.sh $(MAKE) --no-print-directory deps-test check test-scripts test-rust test-compat test-manual \
-	test-compose test-chaos
+	@scripts/list-skips.sh scripts/test.sh
+
+test-binary: deps
+	$(TEST_BUILD) --bin holdfast
+
+test-binaries: deps
+	$(TEST_BUILD) --lib --bins --examples --tests
+
+released-programs: deps
+	$(TEST_BUILD) --bin holdfast --bin released-client --bin released-entities
+
+chaos-programs: deps
+	$(TEST_BUILD) --bin holdfast --bin jepsen --lib
 
 test-scripts: deps-test ## check that skipped tests are listed, and that CI rejects the avoidable skips
 	PYTHONPATH=tests/compat python3 -m unittest discover -s scripts/tests
 
-test-rust: deps-test ## run the unit, end-to-end and documentation tests
+test-rust: deps-test ## run the unit and end-to-end tests
 	scripts/test-rust.sh short
+
+test-doc: deps ## run the examples in the crates' documentation
 	$(CARGO) test --locked --workspace --doc
 
 test-long: deps-test ## run the Rust tests that need minutes of CPU time: crash points, regression seeds and the largest checker tests
 	scripts/test-rust.sh long
 
-test-compat: deps-test ## check that the data, names and client programs of the releases still work
+test-compat: deps-test released-programs ## check that the data, names and client programs of the releases still work
 	@scripts/install-deps.sh redis
-	$(CARGO) build --locked --workspace --bin holdfast --bin released-client --bin released-entities
 	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/compat
 
-test-manual: deps-test dev ## run the commands of the README's tour and of the getting-started and security pages
+test-manual: deps-test test-binary ## run the commands of the README's tour and of five pages of the manual
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the suites that take many minutes, and list what was skipped
@@ -139,39 +153,39 @@ test-integration: ## run the suites that take many minutes, and list what was sk
 test-rustdoc: deps ## build the documentation of all crates, and fail on a warning
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
-test-operations: dev ## repeat and combine renewals, restores, restarts and runbooks: [FILTER=name]
+test-operations: test-binary ## repeat and combine renewals, restores, restarts and runbooks: [FILTER=name]
 	@scripts/install-deps.sh test
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
 	python3 -m unittest discover -v -s tests/integration/operations $(if $(FILTER),-k $(FILTER))
 
-test-etcd-programs: dev ## run kube-apiserver and Patroni on three controllers and kill the leader
+test-etcd-programs: test-binary ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
 	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
 	python3 -m unittest discover -v -s tests/integration
 
-test-monitoring: dev ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
+test-monitoring: test-binary ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
 	@scripts/install-deps.sh monitoring
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 -m unittest discover -v -s tests/integration/monitoring
 
-test-console: dev ## open every page and run every action of the web console in headless Chromium: [FILTER=name]
+test-console: test-binary ## open every page and run every action of the web console in headless Chromium: [FILTER=name]
 	@scripts/install-deps.sh console
 	$(CONSOLE_PYTHON) -m unittest discover -v -s tests/integration/console $(if $(FILTER),-k $(FILTER))
 
-test-failover: dev ## fail over the Redis, PostgreSQL and MariaDB recipes a few times each and look for lost writes; needs root
+test-failover: test-binary ## fail over the Redis, PostgreSQL and MariaDB recipes a few times each and look for lost writes; needs root
 	@scripts/install-deps.sh chaos recipes databases
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen:tests/compat python3 -m unittest discover -v -s jepsen/failover/tests
 
-test-recipes: dev ## run the built-in and the released recipes with real databases: [FILTER=name]
+test-recipes: test-binary ## run the built-in and the released recipes with real databases: [FILTER=name]
 	@scripts/install-deps.sh test recipes databases
 	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
 	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
 
 test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
-	$(CARGO) build --locked --workspace --bin holdfast --bin kubernetes-conformance
+	$(TEST_BUILD) --bin holdfast --bin kubernetes-conformance
 	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
 
-test-upgrade: deps-test dev ## upgrade a cluster from each release under load; builds each release once
+test-upgrade: deps-test test-binary ## upgrade a cluster from each release under load; builds each release once
 	@scripts/install-deps.sh redis
 	scripts/test-upgrade.sh $(DEV)/holdfast
 
@@ -179,12 +193,12 @@ test-install: deps-test build ## install from the packages, git and wheels outsi
 	@scripts/install-deps.sh packages
 	scripts/test-install.sh $(BIN)
 
-test-systemd: dev ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root
+test-systemd: test-binary ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root
 	@[ "$$(id -u):$$(uname -m)" != 0:x86_64 ] || scripts/install-deps.sh systemd
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
 	python3 -m unittest discover -v -s tests/integration/systemd $(if $(FILTER),-k $(FILTER))
 
-test-compose: dev ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
+test-compose: test-binary ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
 	@scripts/test-compose.sh $(DEV)/holdfast
 
 test-chaos: CHAOS := --workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20
@@ -201,16 +215,15 @@ test-chaos-entities: ## kill, pause and cut off the members of entities and the 
 test-chaos-archive: ## move namespaces and restore them to random times under faults for a minute (skipped likewise)
 
 # An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
-test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: deps
+test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: chaos-programs
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos; \
-	$(CARGO) build --locked --workspace --bin holdfast --bin jepsen $(if $(filter --secure,$(CHAOS)),--lib); \
 	run() { JEPSEN_NO_BUILD=1 jepsen/run $(CHAOS); }; \
 	run || { [ $$? = 2 ] && run; }; \
 	else scripts/skip.sh machine $@ "needs root, /dev/fuse and /dev/net/tun"; fi
 
 test-sim-archive: deps ## simulate moves and restores to random times under faults, with two seeds
-	$(CARGO) build --locked --workspace --bin sim
+	$(TEST_BUILD) --bin sim
 	$(DEV)/sim --seeds 2..4 --jobs $(JOBS) --workloads archive,balancer,moves --faults kill,cut,repository,speed
 
 sim: deps ## simulate clusters under faults: SEEDS=0..200 JOBS=2
@@ -236,7 +249,7 @@ mutants: ## run mutation tests on SHARD=0/20 of CRATES; needs cargo-mutants
 chaos: ## inject every kind of fault into real processes for TIME (5m); needs root
 	jepsen/run --workload all --nemesis mixed --time $(or $(TIME),5m)
 
-chaos-failover: dev ## fail over the Redis, PostgreSQL and MariaDB recipes FAILOVERS (100) times each and look for lost writes; needs root
+chaos-failover: test-binary ## fail over the Redis, PostgreSQL and MariaDB recipes FAILOVERS (100) times each and look for lost writes; needs root
 	@scripts/install-deps.sh chaos recipes databases
 	status=0; for recipe in redis postgres mariadb; do \
 	jepsen/run-failover chaos $$recipe --holdfast $(DEV)/holdfast --failovers $(or $(FAILOVERS),100) || status=$$?; done; exit $$status
@@ -257,7 +270,7 @@ recovery: ## measure how long requests pause after each kind of fault: ROUNDS=20
 bench: build deps-test ## measure the headline figures (45 to 55 minutes; ONLY=snapshots,idle,... or ALL=1 for others) and write docs/benchmarks.md
 	@scripts/install-deps.sh bench chaos recipes
 	$(CARGO) build --profile dist --locked --workspace --bin bench
-	PATH="$$PATH:$(TOOLS)" $(CARGO_TARGET_DIR)/dist/bench --holdfast $(BIN) --s3 $(TOOLS)/s3s-fs \
+	PATH="$$PATH:$(TOOLS)" $(CARGO_TARGET_DIR)/dist/bench --holdfast $(BIN) --s3 $(TOOLS)/../optimised/bin/s3s-fs \
 	$$([ ! -x $(TOOLS)/etcd-newest ] || echo --etcd $(TOOLS)/etcd-newest) --etcd $(TOOLS)/etcd-3.5.1 \
 	--python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY)) $(if $(ALL),--all)
 

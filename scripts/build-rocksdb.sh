@@ -1,26 +1,31 @@
 #!/usr/bin/env bash
-# Compiles RocksDB once per machine and version, and prints the directory that contains librocksdb.a.
+# Provides RocksDB once per machine and version, and prints the directory that contains librocksdb.a.
 #
-# The sources come from crate `librocksdb-sys`. That crate compiles 343 files separately, which takes 35 to 55 minutes on
-# two cores. This script compiles them as a few large units, like RocksDB's `make unity.a`, in 3 to 7 minutes, and the
-# result does not depend on Cargo's profiles, features or target directories.
+# Without an option, it compiles the sources in crate `librocksdb-sys`. That crate compiles 343 files separately, which
+# takes 35 to 55 minutes on two cores. This script compiles them as a few large units, like RocksDB's `make unity.a`, in
+# 3 to 7 minutes, and the result does not depend on Cargo's profiles, features or target directories.
 #
-# scripts/cargo.sh passes the result to Cargo. For plain `cargo`, this script also writes .cargo/config.toml, but only if
-# that file is missing or holds nothing except what this script wrote.
-# Usage: scripts/build-rocksdb.sh
+# With --dev, it prefers conda-forge's build of the same version, if micromamba is installed. That build lacks our compiler
+# flags, such as hardware checksums, so it is never shipped or benchmarked. --dev also writes .cargo/config.toml for
+# plain `cargo`, but only if that file is missing or holds nothing except what this script wrote.
+# Usage: scripts/build-rocksdb.sh [--dev]
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
-units=12
+[[ $# = 0 || $* = --dev ]] || { echo "usage: scripts/build-rocksdb.sh [--dev]" >&2; exit 2; }
+
+say() { echo "build-rocksdb: $*" >&2; }
 
 # Finds the source directories of the crate versions in Cargo.lock.
-metadata=$(cargo metadata --format-version 1 --locked)
+metadata=$(cargo metadata --format-version 1 --locked --filter-platform host-tuple)
 sources_of() { grep -o "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"]*/Cargo.toml\"" <<<"$metadata" | head -n 1 | sed 's/.*:"\(.*\)\/Cargo.toml"/\1/'; }
 sys=$(sources_of librocksdb-sys)
 lz4=$(sources_of lz4-sys)
-[ -n "$sys" ] && [ -n "$lz4" ] || { echo "build-rocksdb: Cargo.lock names no librocksdb-sys or no lz4-sys" >&2; exit 1; }
+[ -n "$sys" ] && [ -n "$lz4" ] || { say "Cargo.lock names no librocksdb-sys or no lz4-sys"; exit 1; }
+version=${sys##*+}
 
+units=12
 flags=(
     -O3 -std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint
     -I "$sys/rocksdb/include" -I "$sys/rocksdb" -I "$sys" -I "$lz4/liblz4/lib"
@@ -30,44 +35,71 @@ flags=(
     # Holdfast never reads the per-thread counters, which every key comparison would check.
     -DNPERF_CONTEXT -DNIOSTATS_CONTEXT
 )
-# Enables hardware checksums, which every CPU of the last fifteen years supports.
 case $(uname -m) in
-    x86_64) flags+=(-march=x86-64-v2 -mpclmul) ;;
-    aarch64) flags+=(-march=armv8-a+crc+aes+crypto) ;;
+    # The flags enable hardware checksums, which every CPU of the last fifteen years supports.
+    x86_64) flags+=(-march=x86-64-v2 -mpclmul); conda_platform=linux-64 ;;
+    aarch64) flags+=(-march=armv8-a+crc+aes+crypto); conda_platform=linux-aarch64 ;;
 esac
 
 compiler=$(clang++ --version | head -n 1)
 key=$(echo "$compiler $units ${flags[*]}" | sha256sum | cut -c1-12)
-out=$(dirname "${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}")/rocksdb/${sys##*-sys-}-$key
+cache=$(dirname "${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}")/rocksdb
+compiled=$cache/${sys##*-sys-}-$key
+prebuilt=$cache/${sys##*-sys-}-prebuilt
+
+work=$compiled.$$
+trap 'rm -rf "$work"' EXIT
+
+publish() { # DIRECTORY
+    find "$work" -mindepth 1 ! -path "$work/librocksdb.a" -delete
+    # A concurrent build may have finished first, with the same result.
+    mv -T "$work" "$1" 2>/dev/null || [ -e "$1/librocksdb.a" ]
+}
 
 compile() {
-    work=$out.$$
-    trap 'rm -rf "$work"' EXIT
+    rm -rf "$work"
     mkdir -p "$work"
-    echo "build-rocksdb: compiling ${sys##*/} into $out, on $(nproc) CPUs; this takes several minutes" >&2
+    say "compiling ${sys##*/} into $compiled, on $(nproc) CPUs; this takes several minutes"
     sed 's/^ *//; /^$/d; /util\/build_version.cc/d' "$sys/rocksdb_lib_sources.txt" >"$work/sources"
     split --number="l/$units" --numeric-suffixes --additional-suffix=.cc "$work/sources" "$work/unit-"
     sed -i 's/.*/#include "&"/' "$work"/unit-*.cc
     cp "$sys/build_version.cc" "$work/"
     printf '%s\0' "$work"/*.cc | xargs -0 -P "$(nproc)" -I '{}' clang++ "${flags[@]}" -c '{}' -o '{}.o'
     ar crs "$work/librocksdb.a" "$work"/*.o
-    rm "$work"/*.cc "$work"/*.o "$work/sources"
-    # A concurrent build may have finished first, with the same result.
-    mv -T "$work" "$out" 2>/dev/null || [ -e "$out/librocksdb.a" ]
+    publish "$compiled"
 }
-[ -e "$out/librocksdb.a" ] || compile
 
-config=.cargo/config.toml
-header="# Written by scripts/build-rocksdb.sh: RocksDB is compiled once per machine."
-settings="[env]
-ROCKSDB_LIB_DIR = \"$out\"
+download() {
+    [ -n "${conda_platform:-}" ] && command -v micromamba >/dev/null || return 1
+    say "downloading RocksDB $version into $prebuilt"
+    mkdir -p "$work"
+    if ! scripts/download-rocksdb.sh "$sys" "$lz4" "$conda_platform" "$work" >&2; then
+        say "no prebuilt RocksDB $version works on this machine"
+        return 1
+    fi
+    publish "$prebuilt"
+}
+
+configure_cargo() { # DIRECTORY
+    local config=.cargo/config.toml
+    local header="# Written by scripts/build-rocksdb.sh: RocksDB is compiled once per machine."
+    local settings="[env]
+ROCKSDB_LIB_DIR = \"$1\"
 ROCKSDB_STATIC = \"1\""
-generated() { [ "$(sed 's/^ROCKSDB_LIB_DIR = .*//' $config)" = "$header"$'\n[env]\n\nROCKSDB_STATIC = "1"' ]; }
-if ! grep -qsF "\"$out\"" $config; then
-    if [ ! -e $config ] || generated; then
+    ! grep -qsF "\"$1\"" $config || return 0
+    if [ ! -e $config ] || [ "$(sed 's/^ROCKSDB_LIB_DIR = .*//' $config)" = "$header"$'\n[env]\n\nROCKSDB_STATIC = "1"' ]; then
         printf '%s\n%s\n' "$header" "$settings" >$config
     elif [ -t 1 ]; then
-        printf 'build-rocksdb: %s is yours and was left alone. For plain cargo, add:\n%s\n' $config "$settings" >&2
+        say "$config is yours and was left alone. For plain cargo, add:"$'\n'"$settings"
     fi
+}
+
+# A machine keeps the library that it has, because another one would make Cargo compile most crates again.
+if [ $# = 1 ] && { [ -e "$prebuilt/librocksdb.a" ] || { [ ! -e "$compiled/librocksdb.a" ] && download; }; }; then
+    library=$prebuilt
+else
+    [ -e "$compiled/librocksdb.a" ] || compile
+    library=$compiled
 fi
-echo "$out"
+[ $# = 0 ] || configure_cargo "$library"
+echo "$library"

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 export PATH="$HOME/.cargo/bin:$PATH"
 common=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
 # The mutated copy of the tree lacks the .cargo/config.toml that points to the prebuilt RocksDB.
-ROCKSDB_LIB_DIR=$(scripts/build-rocksdb.sh)
+ROCKSDB_LIB_DIR=$(scripts/build-rocksdb.sh --dev)
 export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 # Use a separate target directory, so that no other build picks up a mutant. Proptest neither shrinks failing cases, which
 # is slow, nor persists them, which would test later mutants with cases that the test suite does not have.

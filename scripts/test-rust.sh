@@ -11,7 +11,7 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
 cargo=scripts/cargo.sh profile=${1:-default}
 
 # Tests start the binaries, and jepsen preloads its library into controllers.
-$cargo build --locked --workspace --lib --bins --examples
+$cargo build --profile test --locked --workspace --lib --bins --examples
 if ! $cargo nextest --version >/dev/null 2>&1; then
     echo "test-rust: running one crate at a time; this is much faster after: cargo install --locked cargo-nextest"
     [ "$profile" != quick ] || exec $cargo test --locked --workspace --no-fail-fast --lib
