@@ -4,9 +4,9 @@
 //! time, so the node at position N has id N + 1. Safety checks panic instead of returning an error, because a
 //! test that returns a timeout is retried.
 
+mod checks;
 mod resources;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use testkit::launch::{self, Process, Serve, Signal};
 
-use crate::load::{Load, NAMESPACES, assert_present};
+use crate::native;
 use crate::net::Network;
-use crate::secure::Identity;
-use crate::{native, until};
+use crate::retry::retrying;
+use crate::secure::{Connection, Identity};
 use resources::log_dir;
 pub use resources::{binary, free_base_port, free_port};
 
@@ -94,6 +94,14 @@ impl Cluster {
         cluster.bootstrap(3, partitions).await
     }
 
+    /// Starts one controller with the given `KEY=VALUE` settings.
+    pub async fn start_single(settings: &[&str], partitions: u32) -> Result<Cluster> {
+        let mut cluster = Cluster::empty(None)?;
+        let settings = settings.iter().copied().map(str::to_owned);
+        cluster.settings.extend(settings);
+        cluster.bootstrap(1, partitions).await
+    }
+
     /// Like [`Cluster::start`], but runs the binary named by `HOLDFAST_OLDER` if that is set. Restarted nodes
     /// run the current build.
     pub async fn start_old_version(nodes: u16, partitions: u32) -> Result<Cluster> {
@@ -135,19 +143,6 @@ impl Cluster {
             network,
             base_port: base,
         })
-    }
-
-    /// Waits until `nodes` nodes are members. Ids are assigned in order of admission and tests derive a
-    /// node's id from its position, so call this before starting the next node.
-    pub async fn wait_admitted(&self, nodes: usize) -> Result<()> {
-        let report = until("the node is admitted", Duration::from_secs(60), || async move {
-            let list = self.json(0, &["nodes", "list"])?;
-            let listed = list["nodes"].as_array().map_or(0, Vec::len);
-            Ok((listed >= nodes).then_some(()))
-        });
-        report
-            .await
-            .with_context(|| format!("logs: {}", self.logs.display()))
     }
 
     fn new_controller(&self, index: u16) -> Controller {
@@ -301,7 +296,7 @@ impl Cluster {
         self.nodes.iter().map(|n| n.client.clone()).collect()
     }
 
-    /// An etcd client that is connected to this node only.
+    /// An etcd client that is connected to this node only. An election fails its requests in flight.
     pub async fn client(&self, position: usize) -> Result<etcd_client::Client> {
         let address = &self.nodes[position].client;
         if self.identity.tls.is_none() {
@@ -309,6 +304,19 @@ impl Cluster {
         }
         let channel = etcd_client::Channel::Tonic(self.identity.channel(address).await?);
         Ok(etcd_client::Client::from_channel(channel, None).await?)
+    }
+
+    /// Like [`Cluster::client`], but [repeats](mod@crate::retry) the requests that an election fails.
+    pub async fn retrying_client(&self, position: usize) -> Result<etcd_client::Client> {
+        let channel = etcd_client::Channel::Custom(self.retrying_connection(position).await?);
+        Ok(etcd_client::Client::from_channel(channel, None).await?)
+    }
+
+    /// A connection to one node for generated gRPC clients. It repeats the requests that an election fails.
+    pub async fn retrying_connection(&self, position: usize) -> Result<Connection> {
+        Ok(retrying(
+            self.identity.channel(&self.nodes[position].client).await?,
+        ))
     }
 
     /// Runs the CLI against one node and returns its standard output.
@@ -340,113 +348,6 @@ impl Cluster {
         all.extend_from_slice(args);
         let text = self.holdfast(position, &all)?;
         serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
-    }
-
-    /// Waits until every running node reports a leader and `min(active, 3)` voters for every partition,
-    /// and all have the same cluster map. A node that was killed serves an old map until it has caught up.
-    pub async fn wait_ready(&self, active: usize) -> Result<()> {
-        let report = until("the cluster is ready", Duration::from_secs(90), || async move {
-            let running = || (0..self.nodes.len()).filter(|position| self.nodes[*position].child.is_some());
-            for position in running() {
-                self.check_ready(position, active.min(3))?;
-            }
-            let mut revisions = BTreeSet::new();
-            for position in running() {
-                revisions.insert(native::map_revision(self, position).await?);
-            }
-            ensure!(revisions.len() < 2, "the nodes have map revisions {revisions:?}");
-            Ok(Some(()))
-        });
-        report
-            .await
-            .with_context(|| format!("logs: {}", self.logs.display()))
-    }
-
-    fn check_ready(&self, position: usize, min_voters: usize) -> Result<()> {
-        let list = self.json(position, &["partitions", "list"])?;
-        let partitions = list["partitions"].as_array().context("no partitions")?;
-        let voters = |partition: &Value| {
-            partition["replicas"].as_array().map_or(0, |replicas| {
-                let votes = |r: &&Value| r["role"] == "leader" || r["role"] == "follower";
-                replicas.iter().filter(votes).count()
-            })
-        };
-        let ready = |p: &Value| p["leader_node"].as_u64() > Some(0) && voters(p) >= min_voters;
-        ensure!(!partitions.is_empty() && partitions.iter().all(ready), "{list}");
-        Ok(())
-    }
-
-    /// Stops the load, checks that every running node has every acknowledged write, and compares the
-    /// replicas.
-    pub async fn assert_nothing_lost(&self, load: Load) -> Result<()> {
-        // Without a write, nothing would be tested.
-        if load.acknowledged() == 0 {
-            load.progress(1, Duration::from_secs(60)).await?;
-        }
-        let acknowledged = load.finish().await?;
-        for node in self.nodes.iter().filter(|node| node.child.is_some()) {
-            assert_present(&node.client, &acknowledged)
-                .await
-                .with_context(|| format!("node {}", node.index))?;
-        }
-        self.assert_all_partitions_written(&NAMESPACES)?;
-        self.assert_replicas_equal().await
-    }
-
-    /// Checks that the load covers every partition. Equal hashes prove nothing for a partition without
-    /// writes.
-    fn assert_all_partitions_written(&self, spaces: &[&str]) -> Result<()> {
-        let list = self.json(self.first_running()?, &["partitions", "list"])?;
-        for partition in list["partitions"].as_array().context("no partitions")? {
-            let namespaces = partition["namespaces"].as_array().context("no namespaces")?;
-            let written = namespaces
-                .iter()
-                .any(|name| spaces.iter().any(|space| name == space));
-            ensure!(
-                partition["id"] == 0 || written,
-                "the load does not write to this partition: {partition}"
-            );
-        }
-        Ok(())
-    }
-
-    /// Position of the first running node.
-    fn first_running(&self) -> Result<usize> {
-        let found = self.nodes.iter().position(|node| node.child.is_some());
-        found.context("no node is running")
-    }
-
-    /// Compares the state hashes of the replicas of every partition, waiting for those that lag.
-    pub async fn assert_replicas_equal(&self) -> Result<()> {
-        for node in &self.nodes {
-            let quarantine = node.data.join("quarantine");
-            let text = format_args!("a replica diverged and was quarantined: {}", quarantine.display());
-            assert!(!quarantine.exists(), "{text}");
-        }
-        let position = self.first_running()?;
-        let list = self.json(position, &["partitions", "list"])?;
-        for partition in list["partitions"].as_array().context("no partitions")? {
-            let id = partition["id"].to_string();
-            let what = format!("the replicas of partition {id} are equal");
-            until(&what, Duration::from_secs(30), || async {
-                let mut check = self.command(position, &["-o", "json", "partitions", "check", &id])?;
-                let text = String::from_utf8(check.output()?.stdout)?;
-                let report: Value =
-                    serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))?;
-                // A replica that has not responded yet has no hash.
-                let replicas = report["replicas"].as_array().into_iter().flatten();
-                let hashes = replicas.filter_map(|replica| replica["hash"].as_str());
-                let hashes: BTreeSet<&str> = hashes.filter(|hash| !hash.is_empty()).collect();
-                assert!(hashes.len() < 2, "replicas differ: {report}");
-                if report["equal"] == true {
-                    Ok(Some(()))
-                } else {
-                    bail!("{report}")
-                }
-            })
-            .await?;
-        }
-        Ok(())
     }
 }
 

@@ -197,7 +197,10 @@ fn kill_instances(host: &str) {
     }
 }
 
-/// A client that sends HTTP requests to a service back to back and counts the responses.
+/// The pause between two requests of an [`HttpLoad`]. Without it, the load would occupy a CPU.
+const REQUEST_PAUSE: Duration = Duration::from_millis(5);
+
+/// A client that sends HTTP requests to a service, one at a time, and counts the responses.
 pub struct HttpLoad {
     response_count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -206,6 +209,7 @@ pub struct HttpLoad {
 
 impl HttpLoad {
     /// Starts sending requests to `http://address/`.
+    #[expect(clippy::disallowed_methods, reason = "the client has a thread of its own")]
     pub fn start(address: &str) -> HttpLoad {
         let responses = Arc::new(AtomicU64::new(0));
         let stop = Arc::new(AtomicBool::new(false));
@@ -221,6 +225,7 @@ impl HttpLoad {
                     ensure!(status == 200, "request failed with status {status}: {body}");
                     longest = longest.max(started.elapsed());
                     responses.fetch_add(1, Ordering::Relaxed);
+                    std::thread::sleep(REQUEST_PAUSE);
                 }
                 Ok(longest)
             }

@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use etcd_client::{Client, ConnectOptions};
+use futures::{StreamExt, TryStreamExt};
 
 use crate::cluster::free_port;
 use crate::until;
+
+/// The number of requests that [`put_all`] keeps in flight.
+const CONCURRENT_PUTS: usize = 32;
 
 fn options() -> ConnectOptions {
     ConnectOptions::new().with_timeout(Duration::from_secs(20))
@@ -26,6 +30,21 @@ pub async fn connect_requiring_leader(endpoint: &str) -> Result<Client> {
     Client::connect([endpoint], Some(ConnectOptions::new().with_require_leader(true)))
         .await
         .with_context(|| format!("failed to connect to {endpoint}"))
+}
+
+/// Puts small keys and values in any order. Concurrent puts share log entries and fsyncs.
+pub async fn put_all(client: &Client, pairs: impl Iterator<Item = (String, Vec<u8>)>) -> Result<()> {
+    let put = |(key, value)| async move { client.kv_client().put(key, value, None).await.map(drop) };
+    let puts = futures::stream::iter(pairs).map(put);
+    Ok(puts.buffer_unordered(CONCURRENT_PUTS).try_collect().await?)
+}
+
+/// Compacts the history up to `revision`. A retry succeeds even if an earlier attempt was applied.
+pub async fn compact(client: &mut Client, revision: i64) -> Result<()> {
+    match client.compact(revision, None).await {
+        Err(error) if !error.to_string().contains("has been compacted") => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// A single-node etcd from Debian's package, killed when dropped.

@@ -12,6 +12,7 @@ pub mod load;
 pub mod native;
 pub mod net;
 pub mod raw;
+pub mod retry;
 pub mod s3;
 pub mod secure;
 pub mod tool;
@@ -19,4 +20,5 @@ pub mod until;
 pub mod volume;
 
 pub use cluster::Cluster;
-pub use until::until;
+pub use retry::retry;
+pub use until::{until, until_conclusive};

@@ -12,11 +12,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use etcd_client::proto::{PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeResponse};
 use futures::future::join_all;
-use holdfast_client::NewNamespace;
+use holdfast_client::{NewNamespace, Options};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::Status;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::raw::{RawClient, never_sent};
 
@@ -29,6 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 const SERVING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum interval between a client's connection attempts, so that it does not starve restarting nodes.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause between the writes of one client of a light load.
+const LIGHT_PAUSE: Duration = Duration::from_millis(50);
 /// The number of keys that a client cycles through in one round.
 const KEYS: u64 = 50;
 /// The number of writes per read.
@@ -47,14 +50,29 @@ pub struct Load {
 struct Shared {
     stop: AtomicBool,
     acknowledged: AtomicU64,
+    /// The clients do not pause until this many writes are acknowledged.
+    goal: AtomicU64,
     failed: Mutex<Vec<String>>,
     stale_reads: Mutex<Vec<String>>,
 }
 
 impl Load {
-    /// Starts `clients` clients, spread across the endpoints.
+    /// Starts `clients` clients, spread across the endpoints, that write as fast as they can.
     pub fn start(endpoints: Vec<String>, clients: usize) -> Load {
-        let shared = Arc::new(Shared::default());
+        Load::start_with_goal(endpoints, clients, u64::MAX)
+    }
+
+    /// Like [`Load::start`], but the clients pause between writes, except during [`Load::progress`]. A test that
+    /// waits for timers then leaves the CPUs to others.
+    pub fn start_light(endpoints: Vec<String>, clients: usize) -> Load {
+        Load::start_with_goal(endpoints, clients, 0)
+    }
+
+    fn start_with_goal(endpoints: Vec<String>, clients: usize, goal: u64) -> Load {
+        let shared = Arc::new(Shared {
+            goal: AtomicU64::new(goal),
+            ..Shared::default()
+        });
         let load = run(endpoints, clients, shared.clone());
         let running = shared.clone();
         let running = tokio::spawn(async move {
@@ -75,6 +93,7 @@ impl Load {
     /// Waits until `more` further writes are acknowledged.
     pub async fn progress(&self, more: u64, limit: Duration) -> Result<()> {
         let goal = self.acknowledged() + more;
+        self.shared.goal.fetch_max(goal, Ordering::SeqCst);
         crate::until("more writes are acknowledged", limit, || async {
             ensure!(
                 !self.running.is_finished(),
@@ -115,7 +134,11 @@ async fn run(endpoints: Vec<String>, clients: usize, shared: Arc<Shared>) -> Res
 
 /// Creates the namespaces and waits until every node serves them.
 async fn create_namespaces(endpoints: &[String]) -> Result<()> {
-    let cluster = holdfast_client::Client::new(endpoints, holdfast_client::Options::default())?;
+    let options = Options {
+        timeout: SERVING_TIMEOUT,
+        ..Options::default()
+    };
+    let cluster = holdfast_client::Client::new(endpoints, options)?;
     for name in NAMESPACES.into_iter().filter(|name| *name != "default") {
         cluster.put_namespace(NewNamespace::named(name)).await?;
     }
@@ -196,7 +219,7 @@ async fn run_worker(n: usize, endpoints: Vec<String>, shared: Arc<Shared>) -> Ac
         };
         while !worker.is_stopped() {
             match timeout(REQUEST_TIMEOUT, worker.step(&mut raw)).await {
-                Ok(Ok(())) => {}
+                Ok(Ok(())) => worker.pace().await,
                 Ok(Err(status)) if never_sent(&status) => break,
                 Ok(Err(status)) => {
                     worker.fail(format!("{endpoint}: {status:?}"));
@@ -215,6 +238,12 @@ async fn run_worker(n: usize, endpoints: Vec<String>, shared: Arc<Shared>) -> Ac
 impl Worker {
     fn is_stopped(&self) -> bool {
         self.shared.stop.load(Ordering::SeqCst)
+    }
+
+    async fn pace(&self) {
+        if self.shared.acknowledged.load(Ordering::SeqCst) >= self.shared.goal.load(Ordering::SeqCst) {
+            sleep(LIGHT_PAUSE).await;
+        }
     }
 
     fn fail(&mut self, text: String) {
@@ -279,11 +308,14 @@ pub async fn assert_present(endpoint: &str, acknowledged: &Acknowledged) -> Resu
 }
 
 /// Incompressible bytes, determined by the seed.
-pub fn random_bytes(mut seed: u64, bytes: usize) -> Vec<u8> {
-    std::iter::repeat_with(|| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 56) as u8
-    })
-    .take(bytes)
-    .collect()
+pub fn random_bytes(seed: u64, bytes: usize) -> Vec<u8> {
+    // This crate is not optimised, so each step yields as many bytes as it can.
+    let mut random = Vec::with_capacity(bytes + size_of::<u128>());
+    let seed = xxh3_64(&seed.to_le_bytes());
+    while random.len() < bytes {
+        let block = xxh3_128_with_seed(&random.len().to_le_bytes(), seed);
+        random.extend_from_slice(&block.to_le_bytes());
+    }
+    random.truncate(bytes);
+    random
 }

@@ -1,25 +1,17 @@
-//! Helpers that use the native client to wait for leaders and replicas.
+//! Helpers that use the native client to wait for leaders and replicas, and to notice elections.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_client::{Client, NodeId, Options, PartitionId, v1};
+use holdfast_client::{Client, NodeId, PartitionId, v1};
 
-use crate::{Cluster, until};
+use crate::{Cluster, until, until_conclusive};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client with the endpoints of all controllers.
 pub fn client(cluster: &Cluster) -> Result<Client> {
     cluster.admin().client(cluster)
-}
-
-/// The revision of one node's copy of the cluster map.
-pub(crate) async fn map_revision(cluster: &Cluster, position: usize) -> Result<u64> {
-    let endpoints = [&cluster.nodes[position].client];
-    let credentials = cluster.admin().credentials();
-    let client = Client::with_credentials(endpoints, Options::default(), credentials)?;
-    Ok(client.map().await?.revision)
 }
 
 /// Waits until an idle cluster has finished its membership changes and balanced its leaders.
@@ -48,14 +40,66 @@ async fn settled_terms(client: &Client) -> Result<Vec<u64>> {
     Ok(partitions.iter().map(|partition| partition.term).collect())
 }
 
-/// Waits until a partition has a leader and returns it.
-pub async fn leader(client: &Client, partition: PartitionId) -> Result<NodeId> {
-    until("the partition has a leader", TIMEOUT, || async {
-        let found = client.partitions(&[partition]).await?;
-        let leader = found.first().context("no such partition")?.leader_node;
-        Ok((leader != 0).then_some(NodeId(leader)))
+/// A leader and its term. Every election and every transfer changes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// The leader's node.
+    pub node: NodeId,
+    /// The leader's term.
+    pub term: u64,
+}
+
+/// Waits until these partitions, or all if `ids` is empty, have leaders, and returns them.
+pub async fn leaderships(client: &Client, ids: &[PartitionId]) -> Result<Vec<Leadership>> {
+    until("the partitions have leaders", TIMEOUT, || async {
+        let leadership = |partition: &v1::Partition| {
+            ensure!(partition.leader_node != 0, "{partition:?}");
+            Ok(Leadership {
+                node: NodeId(partition.leader_node),
+                term: partition.term,
+            })
+        };
+        let found: Result<Vec<Leadership>> = client.partitions(ids).await?.iter().map(leadership).collect();
+        found.map(Some)
     })
     .await
+}
+
+/// Waits until a partition has a leader, and returns it with its term.
+pub async fn leadership(client: &Client, partition: PartitionId) -> Result<Leadership> {
+    leaderships(client, &[partition])
+        .await?
+        .pop()
+        .context("no such partition")
+}
+
+/// Waits until a partition has a leader and returns it.
+pub async fn leader(client: &Client, partition: PartitionId) -> Result<NodeId> {
+    Ok(leadership(client, partition).await?.node)
+}
+
+/// Runs a scenario that needs the leaders to stay where they are. If it returns an error and a leader has changed
+/// in the meantime, it runs again.
+pub async fn with_stable_leaders<T>(
+    client: &Client,
+    mut scenario: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
+    until_conclusive("no leader changes during the scenario", async || {
+        let before = leaderships(client, &[]).await?;
+        match scenario().await {
+            Err(error) if leaderships(client, &[]).await? != before => {
+                eprintln!("a leader has changed, so this failure is inconclusive: {error:#}");
+                Ok(None)
+            }
+            outcome => outcome.map(Some),
+        }
+    })
+    .await
+}
+
+/// Whether a replica is listed as a voter. Without a leader, learners are too.
+pub(crate) fn is_voter(replica: &v1::Replica) -> bool {
+    replica.role == "follower" || replica.role == "leader"
 }
 
 /// Waits until a node is a voter in a partition.
@@ -63,18 +107,21 @@ pub async fn wait_voter(client: &Client, partition: PartitionId, node: u64) -> R
     let what = format!("node {node} is a voter in partition {partition}");
     until(&what, TIMEOUT, || async {
         let found = client.partitions(&[partition]).await?;
-        let mut replicas = found.into_iter().flat_map(|partition| partition.replicas);
-        let votes = |role: &str| role == "follower" || role == "leader";
-        Ok(replicas.find(|replica| replica.node == node && votes(&replica.role)))
+        let led = found.into_iter().filter(|partition| partition.leader_node != 0);
+        let mut replicas = led.flat_map(|partition| partition.replicas);
+        Ok(replicas.find(|replica| replica.node == node && is_voter(replica)))
     })
     .await
 }
 
-/// Transfers the leadership of a partition, retrying until the target has caught up.
-pub async fn transfer_leader(client: &Client, partition: PartitionId, node: NodeId) -> Result<()> {
+/// Transfers the leadership of a partition until the target is seen to lead. A transfer fails while the target
+/// lags, and an election can undo it.
+pub async fn transfer_leader(client: &Client, partition: PartitionId, node: NodeId) -> Result<Leadership> {
     until("leadership is transferred", TIMEOUT, || async {
-        let leader = client.transfer_leader(partition, node).await?;
-        Ok((leader == node).then_some(()))
+        assert_eq!(client.transfer_leader(partition, node).await?, node);
+        let found = leadership(client, partition).await?;
+        ensure!(found.node == node, "{found:?}");
+        Ok(Some(found))
     })
     .await
 }

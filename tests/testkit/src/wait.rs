@@ -113,10 +113,15 @@ pub struct Schedule {
 impl Schedule {
     /// Waits until the next check is due. Returns false instead if the previous one was the last.
     pub async fn pause(&mut self) -> bool {
+        self.pause_for(self.interval).await
+    }
+
+    /// Like [`Schedule::pause`], with another interval.
+    pub async fn pause_for(&mut self, interval: Duration) -> bool {
         if self.has_expired {
             return false;
         }
-        sleep(self.interval).await;
+        sleep(interval).await;
         self.has_expired = Instant::now() >= self.deadline;
         true
     }
