@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, http, native};
-use holdfast_client::PartitionId;
+use holdfast_client::{Client, PartitionId};
 
 /// What valgrind counts: a name, valgrind's arguments, and the text that precedes the number in its output.
 const COUNTS: [(&str, &[&str], &str); 3] = [
@@ -123,15 +123,20 @@ fn counters(cluster: &Cluster) -> Result<BTreeMap<&'static str, f64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn put_stays_within_message_fsync_and_wakeup_budgets() -> Result<()> {
     let cluster = Cluster::start(3, 1).await?;
-    // The budgets are those of a put at the leader. Forwarding adds a response and ends deferred appends.
-    let leader = native::leader(&native::client(&cluster)?, PartitionId(1)).await?;
-    let mut client = cluster.client(leader.0 as usize - 1).await?;
+    let api = native::client(&cluster)?;
+    native::with_stable_leaders(&api, async || check_puts_at_leader(&cluster, &api).await).await
+}
+
+/// The budgets are those of a put at the leader. Forwarding adds a response and ends deferred appends.
+async fn check_puts_at_leader(cluster: &Cluster, api: &Client) -> Result<()> {
+    let leader = native::leader(api, PartitionId(1)).await?;
+    let mut client = cluster.retrying_client(leader.0 as usize - 1).await?;
     client.put("warm", "up", None).await?;
-    let before = counters(&cluster)?;
+    let before = counters(cluster)?;
     for number in 0..PUTS {
         client.put(format!("key-{number}"), vec![7; 256], None).await?;
     }
-    let after = counters(&cluster)?;
+    let after = counters(cluster)?;
     let costs = BUDGETS.map(|(name, bound)| (name, (after[name] - before[name]) / PUTS as f64, bound));
     println!("each put costs {costs:.2?}");
     let exceeded: Vec<_> = costs

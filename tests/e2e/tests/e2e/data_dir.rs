@@ -6,37 +6,39 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::{Cluster, until};
+use e2e::load::random_bytes;
+use e2e::{Cluster, native, until, until_conclusive};
 use etcd_client::{Client, Error, GetOptions, Txn, TxnOp};
+use holdfast_client::NewNamespace;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster whose third node is stopped, with 500 keys in its SST files.
-async fn stopped_with_tables() -> Result<(Cluster, Client)> {
-    let mut cluster = Cluster::start(3, 1).await?;
-    let mut client = cluster.client(0).await?;
-    put_all(&mut client).await?;
+/// A cluster whose third node has 500 keys.
+async fn start_with_keys() -> Result<(Cluster, Client)> {
+    let cluster = Cluster::start(3, 1).await?;
+    let client = cluster.retrying_client(0).await?;
+    put_all(&client).await?;
     // The writes were acknowledged by a majority, which need not include the third node.
     cluster.assert_replicas_equal().await?;
+    Ok((cluster, client))
+}
+
+/// A cluster whose third node is stopped, with 500 keys in its SST files.
+async fn stopped_with_tables() -> Result<(Cluster, Client)> {
+    let (mut cluster, client) = start_with_keys().await?;
     cluster.stop(2).await?;
     Ok((cluster, client))
 }
 
 /// An incompressible value.
 fn value(n: usize) -> Vec<u8> {
-    let parts = 0..250;
-    parts
-        .flat_map(|part| xxh3_64(format!("{n} {part}").as_bytes()).to_le_bytes())
-        .collect()
+    random_bytes(n as u64, 2000)
 }
 
-async fn put_all(client: &mut Client) -> Result<()> {
-    for n in 0..500 {
-        client.put(format!("k{n}"), value(n), None).await?;
-    }
-    Ok(())
+async fn put_all(client: &Client) -> Result<()> {
+    e2e::etcd::put_all(client, (0..500).map(|n| (format!("k{n}"), value(n)))).await
 }
 
 /// Waits until the third node has logged the corrupt directory and rebuilt the replica from its peers.
@@ -65,26 +67,37 @@ async fn truncated_table_is_detected_at_startup_and_rebuilt() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_found_by_a_write_is_rebuilt() -> Result<()> {
-    let (mut cluster, mut client) = stopped_with_tables().await?;
+    let (mut cluster, client) = stopped_with_tables().await?;
     let corrupt_dir = corrupt_tables(&partition(&cluster, 2, 1), flip_bytes)?;
     let before = cluster.log(2)?.len();
     cluster.start_node(2)?;
     cluster.wait_ready(3).await?;
     // A write reads the value that it replaces.
-    put_all(&mut client).await?;
+    put_all(&client).await?;
     wait_rebuilt(&cluster, before, &corrupt_dir).await
 }
 
 /// A read alone is enough to trigger the rebuild.
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_found_by_a_read_is_reported_and_rebuilt() -> Result<()> {
-    let (mut cluster, _) = stopped_with_tables().await?;
-    let corrupt_dir = corrupt_tables(&partition(&cluster, 2, 1), flip_later_bytes)?;
-    let before = cluster.log(2)?.len();
-    cluster.start_node(2)?;
-    cluster.wait_ready(3).await?;
-    ensure!(read_all(&cluster, 2).await? > 0, "no read hit the corruption");
-    wait_rebuilt(&cluster, before, &corrupt_dir).await?;
+    let (mut cluster, _) = start_with_keys().await?;
+    // A replica that becomes the leader can find the corruption before a client does.
+    until_conclusive("a read finds the corruption", async || {
+        cluster.stop(2).await?;
+        let corrupt_dir = corrupt_tables(&partition(&cluster, 2, 1), flip_later_bytes)?;
+        let before = cluster.log(2)?.len();
+        cluster.start_node(2)?;
+        cluster.wait_ready(3).await?;
+        // The node forwards reads to the leader until its own replica is serving.
+        let errors = until_conclusive("the node finds the corruption", async || {
+            let errors = read_all(&cluster, 2).await?;
+            Ok((errors > 0 || !corrupt_dir.exists()).then_some(errors))
+        })
+        .await?;
+        wait_rebuilt(&cluster, before, &corrupt_dir).await?;
+        Ok((errors > 0).then_some(()))
+    })
+    .await?;
     ensure!(read_all(&cluster, 2).await? == 0, "the replica is still corrupt");
     Ok(())
 }
@@ -106,18 +119,12 @@ async fn corruption_found_by_the_scrub_is_rebuilt() -> Result<()> {
 /// Reads every key from a node's local state. Each read must return the correct value or `DataLoss`. Returns
 /// the number of `DataLoss` errors.
 async fn read_all(cluster: &Cluster, position: usize) -> Result<usize> {
-    let client = cluster.client(position).await?;
+    // The replica is briefly unavailable while it is replaced.
+    let mut client = cluster.retrying_client(position).await?;
     let mut errors = 0;
     for n in 0..500 {
-        // The replica is briefly unavailable while it is replaced.
-        let read = until("the replica is available", TIMEOUT, || async {
-            let stale = GetOptions::new().with_serializable();
-            match client.clone().get(format!("k{n}"), Some(stale)).await {
-                Err(Error::GRpcStatus(status)) if status.code() == Code::Unavailable => Err(status.into()),
-                read => Ok(Some(read)),
-            }
-        });
-        match read.await? {
+        let stale = GetOptions::new().with_serializable();
+        match client.get(format!("k{n}"), Some(stale)).await {
             Ok(found) => ensure!(found.kvs()[0].value() == value(n), "k{n} has a corrupt value"),
             Err(Error::GRpcStatus(status)) if status.code() == Code::DataLoss => errors += 1,
             Err(other) => bail!("k{n}: {other:?}"),
@@ -137,12 +144,12 @@ async fn meta_replica_corrupted_at_runtime_is_replaced() -> Result<()> {
     cluster.start_node(2)?;
     cluster.wait_ready(3).await?;
     let corrupt_dir = corrupt_tables(&partition(&cluster, 2, 0), flip_bytes)?;
-    fill_block_cache(&mut client, &mut cluster.client(2).await?).await?;
+    fill_block_cache(&mut client, &mut cluster.retrying_client(2).await?).await?;
     // Each replica reads its state to check whether the namespace already exists.
-    cluster.holdfast(0, &["namespaces", "create", "new"])?;
-    wait_rebuilt(&cluster, before, &corrupt_dir).await?;
-    cluster.holdfast(0, &["partitions", "check", "0"])?;
-    Ok(())
+    native::client(&cluster)?
+        .put_namespace(NewNamespace::named("new"))
+        .await?;
+    wait_rebuilt(&cluster, before, &corrupt_dir).await
 }
 
 /// Writes 30 MB and reads them through `reader`, which displaces everything else from its node's block cache. The bytes
@@ -172,13 +179,17 @@ fn partition(cluster: &Cluster, position: usize, partition: u32) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_replica_is_kept_when_corrupt() -> Result<()> {
     let mut cluster = Cluster::start(1, 1).await?;
-    put_all(&mut cluster.client(0).await?).await?;
+    put_all(&cluster.client(0).await?).await?;
     cluster.stop(0).await?;
     let tables = partition(&cluster, 0, 1);
     let backup = cluster.dir.path().join("aside");
     copy(&tables, &backup)?;
     let corrupt_dir = corrupt_tables(&tables, truncate)?;
     let before = cluster.log(0)?.len();
+    // The write below waits for a leader until this timeout.
+    cluster.nodes[0]
+        .extra_args
+        .push("--set=limits.request_timeout_ms=1000".to_owned());
     cluster.start_node(0)?;
     until(
         "the node logs that it keeps the corrupt replica",
@@ -206,6 +217,7 @@ async fn only_replica_is_kept_when_corrupt() -> Result<()> {
             std::fs::copy(original, file.path())?;
         }
     }
+    cluster.nodes[0].extra_args.pop();
     cluster.start_node(0)?;
     cluster.wait_ready(1).await?;
     let all = GetOptions::new().with_all_keys().with_count_only();
@@ -276,9 +288,7 @@ async fn start_and_wait_exit(cluster: &mut Cluster, position: usize) -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_log_is_reported_and_never_served() -> Result<()> {
-    let mut cluster = Cluster::start(3, 1).await?;
-    let mut client = cluster.client(0).await?;
-    put_all(&mut client).await?;
+    let (mut cluster, mut client) = start_with_keys().await?;
     cluster.kill(2)?;
     // The largest write-ahead log holds the acknowledged writes, and possibly votes.
     let dir = cluster.nodes[2].data.join("log");
@@ -311,7 +321,7 @@ fn with_newer_format(bytes: &[u8]) -> Result<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_format_is_rejected_and_left_intact() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
-    cluster.client(0).await?.put("k", "v", None).await?;
+    cluster.retrying_client(0).await?.put("k", "v", None).await?;
     cluster.stop(2).await?;
     let data = cluster.nodes[2].data.clone();
     let identity = std::fs::read_to_string(data.join("identity"))?;

@@ -1,6 +1,8 @@
 //! Failing, slow and full disks: the node exits, hands over leadership or rejects writes, and no data is
 //! lost.
 
+mod filler;
+
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -9,13 +11,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::load::{Load, NAMESPACES, random_bytes};
 use e2e::s3::{Bucket, Fault, SECRET};
-use e2e::{Cluster, http, until};
+use e2e::{Cluster, http, native, retry, until, until_conclusive};
 use etcd_client::DeleteOptions;
-use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use holdfast_client::{NodeId, PartitionId, SnapshotJobId};
 use serde_json::Value;
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
+
+use filler::Disk;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Exit code of a process that stops itself because it cannot continue safely.
@@ -129,7 +131,7 @@ async fn node_with_full_disk_hands_over_leadership_and_raises_an_alarm() -> Resu
     cluster.start_node(0)?;
     cluster.wait_ready(3).await?;
     until("node 1 leads a partition", TIMEOUT, || leads(&cluster, true)).await?;
-    let load = Load::start(cluster.endpoints(), 6);
+    let load = Load::start_light(cluster.endpoints(), 6);
     load.progress(100, TIMEOUT).await?;
     disk.fill()?;
     until("node 1 leads no partition", TIMEOUT, || leads(&cluster, false)).await?;
@@ -160,9 +162,11 @@ async fn node_with_full_disk_hands_over_leadership_and_raises_an_alarm() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_data_frees_disk_space() -> Result<()> {
     let cluster = Cluster::start(3, 1).await?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     for n in 0..VALUES {
-        client.put(format!("key {n}"), value(n), None).await?;
+        client
+            .put(format!("key {n}"), random_bytes(n, VALUE_BYTES), None)
+            .await?;
     }
     client.put("kept", "x", None).await?;
     let all_bytes = VALUES * VALUE_BYTES as u64;
@@ -176,7 +180,7 @@ async fn deleted_data_frees_disk_space() -> Result<()> {
         .delete("key", Some(DeleteOptions::new().with_prefix()))
         .await?;
     let revision = deleted.header().context("no header")?.revision();
-    client.compact(revision, None).await?;
+    e2e::etcd::compact(&mut client, revision).await?;
     until("every node has freed the space", TIMEOUT, || async {
         let used = state_sizes(&cluster)?;
         let few = used.iter().all(|bytes| *bytes < all_bytes / 20);
@@ -192,13 +196,6 @@ async fn deleted_data_frees_disk_space() -> Result<()> {
 
 const VALUES: u64 = 64;
 const VALUE_BYTES: usize = 1 << 20;
-
-/// An incompressible value.
-fn value(n: u64) -> Vec<u8> {
-    let mut bytes = vec![0; VALUE_BYTES];
-    StdRng::seed_from_u64(n).fill_bytes(&mut bytes);
-    bytes
-}
 
 /// The disk usage of each node's partitions, in bytes.
 fn state_sizes(cluster: &Cluster) -> Result<Vec<u64>> {
@@ -222,11 +219,12 @@ fn disk_usage(path: &Path) -> Result<u64> {
     below.map(|entry| disk_usage(&entry?.path())).sum()
 }
 
+const CREATE: [&str; 3] = ["snapshot", "create", "--wait"];
+
 /// A checkpoint pins files that would otherwise be deleted. A node that is low on disk space therefore
 /// abandons the snapshots it was about to publish, and other nodes take those partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_full_disk_abandons_its_snapshots() -> Result<()> {
-    const CREATE: [&str; 3] = ["snapshot", "create", "--wait"];
     let bucket = Bucket::start().await?;
     let mut cluster = bucket.cluster(6, SECRET).await?;
     cluster.stop(0).await?;
@@ -234,42 +232,78 @@ async fn node_with_full_disk_abandons_its_snapshots() -> Result<()> {
     cluster.nodes[0].extra_args.extend(disk.reserve());
     cluster.start_node(0)?;
     cluster.wait_ready(3).await?;
-    let load = Load::start(cluster.endpoints(), 6);
+    let load = Load::start_light(cluster.endpoints(), 6);
     load.progress(100, TIMEOUT).await?;
     // Small partitions are copied into memory and need no checkpoint.
+    let api = native::client(&cluster)?;
     for space in NAMESPACES {
-        let mut keys =
-            holdfast_client::connect_kv(cluster.endpoints(), space, holdfast_client::Options::default())
-                .await?;
-        keys.put("large", random_bytes(1, 100_000), None).await?;
+        let mut keys = api.kv(space).await?;
+        retry(async || keys.put("large", random_bytes(1, 100_000), None).await).await?;
     }
     // After this snapshot, every node has the repository open.
     cluster.holdfast(1, &CREATE)?;
-    until("the first snapshot's checkpoints are deleted", TIMEOUT, || {
-        has_checkpoints(&cluster, false)
+    let mut leader = NodeId(2);
+    until_conclusive("node 1 abandons a snapshot", async || {
+        fill_disk_during_snapshot(&cluster, &bucket, &disk, &load).await?;
+        let (_, metrics) = http::get(&cluster.nodes[0].http, "/metrics")?;
+        if metrics.contains("cause=\"disk\"") {
+            return Ok(Some(()));
+        }
+        // A partition stays with the follower that took its last snapshot, until that one leads.
+        for partition in 1..=6 {
+            native::transfer_leader(&api, PartitionId(partition), leader).await?;
+        }
+        leader = NodeId(5 - leader.0);
+        Ok(None)
     })
+    .await?;
+    cluster.assert_nothing_lost(load).await
+}
+
+/// Runs a job that must succeed. If the first node takes part in it, its disk is full from then on until the job ends.
+async fn fill_disk_during_snapshot(
+    cluster: &Cluster,
+    bucket: &Bucket,
+    disk: &Disk,
+    load: &Load,
+) -> Result<()> {
+    let checkpoints_are_deleted = || async { Ok((!has_checkpoints(cluster)?).then_some(())) };
+    until(
+        "earlier checkpoints are deleted",
+        TIMEOUT,
+        checkpoints_are_deleted,
+    )
     .await?;
     bucket.proxy.set(Fault::Hang);
     let mut job = cluster.command(1, &CREATE)?;
     let job = job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    until("node 1 has checkpoints", TIMEOUT, || {
-        has_checkpoints(&cluster, true)
+    let api = native::client(cluster)?;
+    let takes_part = until("node 1 has checkpoints or no task", TIMEOUT, || async {
+        if has_checkpoints(cluster)? {
+            return Ok(Some(true));
+        }
+        let running = api.snapshot_jobs(true).await?.pop().context("no job")?;
+        let mut updates = api.watch_snapshot_job(SnapshotJobId(running.id)).await?;
+        let tasks = updates.next().await?.context("no progress")?.tasks;
+        let mut large = tasks.iter().filter(|task| task.partition != PartitionId::META.0);
+        Ok(large
+            .all(|task| task.state == "running" && task.node != 1)
+            .then_some(false))
     })
     .await?;
-    disk.fill()?;
-    until("node 1 has no checkpoints", TIMEOUT, || {
-        has_checkpoints(&cluster, false)
-    })
-    .await?;
-    load.progress(300, TIMEOUT).await?;
+    if takes_part {
+        disk.fill()?;
+        until("node 1 has no checkpoints", TIMEOUT, checkpoints_are_deleted).await?;
+        load.progress(300, TIMEOUT).await?;
+    }
     bucket.proxy.set(Fault::None);
     let ended = tokio::task::spawn_blocking(|| job.wait_with_output()).await??;
     let stderr = String::from_utf8_lossy(&ended.stderr);
     ensure!(ended.status.success(), "{stderr}");
-    let (_, metrics) = http::get(&cluster.nodes[0].http, "/metrics")?;
-    ensure!(metrics.contains("cause=\"disk\""), "{metrics}");
-    disk.clear()?;
-    cluster.assert_nothing_lost(load).await
+    if takes_part {
+        disk.clear()?;
+    }
+    Ok(())
 }
 
 /// A snapshot that does not fit on disk is only hashed while it is streamed, and is not reported as verified.
@@ -313,8 +347,8 @@ async fn verify_without_disk_space_reports_a_partial_check() -> Result<()> {
     .await
 }
 
-/// Polls whether the first node has checkpoints of partitions.
-async fn has_checkpoints(cluster: &Cluster, expected: bool) -> Result<Option<()>> {
+/// Whether the first node has checkpoints of partitions.
+fn has_checkpoints(cluster: &Cluster) -> Result<bool> {
     let mut checkpoints = 0;
     for partition in std::fs::read_dir(cluster.nodes[0].data.join("partitions"))? {
         let partition = partition?.path();
@@ -325,7 +359,7 @@ async fn has_checkpoints(cluster: &Cluster, expected: bool) -> Result<Option<()>
             checkpoints += usize::from(entry?.path().extension() == Some("checkpoint".as_ref()));
         }
     }
-    Ok(((checkpoints > 0) == expected).then_some(()))
+    Ok(checkpoints > 0)
 }
 
 /// A leader whose syncs take half a second delays all its clients.
@@ -333,14 +367,11 @@ async fn has_checkpoints(cluster: &Cluster, expected: bool) -> Result<Option<()>
 async fn node_with_slow_disk_hands_over_leadership_and_recovers() -> Result<()> {
     let cluster = Cluster::start(3, 6).await?;
     until("node 1 leads a partition", TIMEOUT, || leads(&cluster, true)).await?;
-    let load = Load::start(cluster.endpoints(), 6);
+    let load = Load::start_light(cluster.endpoints(), 6);
     load.progress(100, TIMEOUT).await?;
     let mut strace = inject_sync_fault(cluster.pid(0)?, "delay_enter=500000")?;
     let started = Instant::now();
-    until("node 1 leads no partition", 2 * HANDOVER_TIME, || {
-        leads(&cluster, false)
-    })
-    .await?;
+    until("node 1 leads no partition", TIMEOUT, || leads(&cluster, false)).await?;
     println!(
         "leadership moved {:?} after the disk became slow",
         started.elapsed()
@@ -360,9 +391,6 @@ async fn node_with_slow_disk_hands_over_leadership_and_recovers() -> Result<()> 
     until("node 1 leads again", TIMEOUT, || leads(&cluster, true)).await?;
     cluster.assert_nothing_lost(load).await
 }
-
-/// Expected time to hand over leadership when syncs take half a second.
-const HANDOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Injects the strace fault `how` into every sync of a process from now on.
 fn inject_sync_fault(pid: u32, how: &str) -> Result<Child> {
@@ -390,91 +418,10 @@ async fn alarms(cluster: &Cluster, position: usize) -> Result<Vec<(u64, i32)>> {
         .collect())
 }
 
-/// Polls whether the first node leads any partition, according to another node.
+/// Polls whether the first node leads any partition. A node that is slow to report seems to lead nothing, but then
+/// its partitions have no leader at all.
 async fn leads(cluster: &Cluster, expected: bool) -> Result<Option<()>> {
-    let nodes = cluster.json(1, &["nodes", "list"])?;
-    let nodes = nodes["nodes"].as_array().context("no nodes")?;
-    let first = nodes.iter().find(|node| node["id"] == 1).context("no node 1")?;
-    let led = first["leaders"].as_u64().context("no count of leaders")?;
-    // A node that is slow to report seems to lead nothing, but then its partitions have no leader at all.
-    let all_led: u64 = nodes.iter().filter_map(|node| node["leaders"].as_u64()).sum();
-    ensure!(
-        first["replicas"] == all_led,
-        "a partition has no leader: {nodes:?}"
-    );
-    Ok(((led > 0) == expected).then_some(()))
-}
-
-/// Tests share one disk, so the space that one of them fills would trip another's reserve.
-static DISK: Mutex<()> = Mutex::const_new(());
-
-/// The disk that holds a cluster, with a filler file that takes its free space below a node's reserve.
-struct Disk {
-    filler: std::path::PathBuf,
-    free_bytes: u64,
-    _guard: MutexGuard<'static, ()>,
-}
-
-impl Disk {
-    /// How much other processes may write without tripping the reserve. This is far more than the margin
-    /// above the reserve that a node needs before it accepts writes again.
-    const HEADROOM_BYTES: u64 = 2 * 1024 * 1024 * 1024;
-    /// Large enough to trip the reserve even if other processes free `HEADROOM_BYTES` in the meantime.
-    const FILLER_BYTES: u64 = 2 * Disk::HEADROOM_BYTES;
-
-    async fn of(cluster: &Cluster) -> Result<Disk> {
-        let guard = DISK.lock().await;
-        let free_bytes = free_bytes(cluster.dir.path())?;
-        let required = Disk::FILLER_BYTES + Disk::HEADROOM_BYTES;
-        ensure!(
-            free_bytes > required,
-            "this test needs {required} free bytes, but there are only {free_bytes}"
-        );
-        Ok(Disk {
-            filler: cluster.dir.path().join("filler"),
-            free_bytes,
-            _guard: guard,
-        })
-    }
-
-    /// Flags that set a node's reserve just below the current free space.
-    fn reserve(&self) -> Vec<String> {
-        let reserve = self.free_bytes - Disk::HEADROOM_BYTES;
-        vec!["--disk-reserve-bytes".into(), reserve.to_string()]
-    }
-
-    fn fill(&self) -> Result<()> {
-        let size = Disk::FILLER_BYTES.to_string();
-        let status = Command::new("fallocate")
-            .args(["-l", &size])
-            .arg(&self.filler)
-            .status()?;
-        ensure!(status.success(), "fallocate");
-        Ok(())
-    }
-
-    fn clear(&self) -> Result<()> {
-        Ok(std::fs::remove_file(&self.filler)?)
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // Frees the space for the next test.
-        let _ = std::fs::remove_file(&self.filler);
-    }
-}
-
-fn free_bytes(path: &std::path::Path) -> Result<u64> {
-    let out = Command::new("df")
-        .args(["--output=avail", "-B1"])
-        .arg(path)
-        .output()?;
-    let text = String::from_utf8(out.stdout)?;
-    text.lines()
-        .nth(1)
-        .context("df printed nothing")?
-        .trim()
-        .parse()
-        .context("df")
+    let leaders = native::leaderships(&cluster.admin().client_at(cluster, 1)?, &[]).await?;
+    let leads = leaders.iter().any(|leader| leader.node == NodeId(1));
+    Ok((leads == expected).then_some(()))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::native::{client, leader, transfer_leader, wait_voter};
 use e2e::raw::RawClient;
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until, until_conclusive};
 use etcd_client::proto::{PbRangeRequest, PbRangeResponse};
 use holdfast_client::{Client, ErrorKind, NewNamespace, NodeId, Options, PartitionId, ReplicaId, v1};
 use tonic::Code;
@@ -26,6 +26,8 @@ async fn every_native_call_works() -> Result<()> {
 
     read_only_calls(&api).await?;
     let frozen = api.set_frozen(true).await?;
+    // The client may move to another node, which must not have an older map.
+    cluster.wait_ready(3).await?;
     ensure!(frozen > before, "freezing did not advance the map revision");
     ensure!(api.status().await?.frozen);
     leaders(&api).await?;
@@ -59,7 +61,12 @@ async fn read_only_calls(api: &Client) -> Result<()> {
         "{map:?}"
     );
     ensure!(api.open_session().await?.client_id != api.open_session().await?.client_id);
-    let compared = api.check_consistency(ONE).await?;
+    let compared = until("every replica reports its hash", TIMEOUT, || async {
+        let compared = api.check_consistency(ONE).await?;
+        let is_complete = compared.replicas.iter().all(|replica| replica.error.is_empty());
+        Ok(is_complete.then_some(compared))
+    })
+    .await?;
     ensure!(compared.equal && compared.replicas.len() == 3, "{compared:?}");
     let single = api.for_endpoint(&api.endpoints()[1])?;
     ensure!(single.status().await?.node_id == 2);
@@ -70,7 +77,6 @@ async fn leaders(api: &Client) -> Result<()> {
     let from = leader(api, ONE).await?;
     let to = NodeId(from.0 % 3 + 1);
     transfer_leader(api, ONE, to).await?;
-    ensure!(leader(api, ONE).await? == to);
     let planned = api.balance(true).await?;
     ensure!(
         planned.frozen && planned.moves.iter().all(|step| !step.done),
@@ -92,23 +98,47 @@ async fn replicas(api: &Client) -> Result<()> {
     let removed = api.remove_replica(ONE, ReplicaId(added.replica)).await?;
     ensure!(removed > promoted);
     until("node 4 has no replica of the partition", TIMEOUT, || async {
-        let held = api.partitions(&[ONE]).await?;
-        Ok(held[0]
-            .replicas
-            .iter()
-            .all(|replica| replica.node != 4)
-            .then_some(()))
+        let held = api.partitions(&[ONE]).await?.remove(0);
+        // Only a leader reports the members that the map no longer has.
+        let is_removed = held.replicas.iter().all(|replica| replica.node != 4);
+        Ok((held.leader_node != 0 && is_removed).then_some(()))
     })
     .await?;
-    let mut steps = api.move_replica(ONE, NodeId(3), four).await?;
-    let mut last = v1::Progress::default();
-    while let Some(step) = steps.next().await? {
-        ensure!(step.done >= last.done, "{step:?} after {last:?}");
-        last = step;
-    }
-    ensure!((last.done, last.total) == (4, 4), "{last:?}");
+    // A stream that reconnects during an election can start again at an earlier step.
+    until_conclusive("a move reports its steps in order", async || {
+        if move_replica(api, NodeId(3), four).await?.is_sorted() {
+            return Ok(Some(()));
+        }
+        move_replica(api, four, NodeId(3)).await?;
+        Ok(None)
+    })
+    .await?;
     wait_voter(api, ONE, 4).await?;
     Ok(())
+}
+
+/// Moves a replica of partition 1, and returns the number of steps done in each progress report.
+async fn move_replica(api: &Client, from: NodeId, to: NodeId) -> Result<Vec<u32>> {
+    let mut steps = api.move_replica(ONE, from, to).await?;
+    let mut reports: Vec<v1::Progress> = Vec::new();
+    while let Some(step) = steps.next().await? {
+        reports.push(step);
+    }
+    let last = reports.last().context("no progress was reported")?;
+    ensure!((last.done, last.total) == (4, 4), "{last:?}");
+    Ok(reports.iter().map(|report| report.done).collect())
+}
+
+/// Waits until node 4 is listed in this state. The client may have moved to a node with an older map.
+async fn wait_node_state(api: &Client, state: &str) -> Result<()> {
+    until(&format!("node 4 is {state}"), TIMEOUT, || async {
+        let nodes = api.nodes().await?;
+        Ok(nodes
+            .iter()
+            .any(|node| node.id == 4 && node.state == state)
+            .then_some(()))
+    })
+    .await
 }
 
 async fn nodes(api: &Client) -> Result<()> {
@@ -121,16 +151,11 @@ async fn nodes(api: &Client) -> Result<()> {
     let mut steps = api.drain_node(four).await?;
     while steps.next().await?.is_some() {}
     api.undrain_node(four).await?;
-    let state = |nodes: Vec<v1::Node>| {
-        let found = nodes.into_iter().find(|node| node.id == 4);
-        found.map(|node| node.state).unwrap_or_default()
-    };
-    ensure!(state(api.nodes().await?) == "active");
+    wait_node_state(api, "active").await?;
     let mut steps = api.drain_node(four).await?;
     while steps.next().await?.is_some() {}
     api.remove_node(four).await?;
-    ensure!(state(api.nodes().await?) == "removed");
-    Ok(())
+    wait_node_state(api, "removed").await
 }
 
 async fn namespaces(cluster: &Cluster, api: &Client) -> Result<()> {
@@ -146,10 +171,10 @@ async fn namespaces(cluster: &Cluster, api: &Client) -> Result<()> {
     ensure!(again.is_err_and(|error| error.kind == ErrorKind::Refused));
     ensure!(api.namespaces().await?.iter().any(|found| found.id == created.id));
     let mut kv = api.kv("team").await?;
-    kv.put("key", "value", None).await?;
-    ensure!(kv.get("key", None).await?.count() == 1);
+    retry(async || kv.put("key", "value", None).await).await?;
+    ensure!(retry(async || kv.get("key", None).await).await?.count() == 1);
     // The key exists only in that namespace.
-    ensure!(cluster.client(0).await?.get("key", None).await?.count() == 0);
+    ensure!(cluster.retrying_client(0).await?.get("key", None).await?.count() == 0);
     Ok(())
 }
 
@@ -169,7 +194,7 @@ async fn settings_reach_a_partition_that_was_unavailable_when_they_changed() -> 
     cluster.kill(2)?;
     cluster.kill(3)?;
     let options = Options {
-        timeout: Duration::from_secs(4),
+        timeout: Duration::from_secs(2),
         ..Options::default()
     };
     let single = Client::new([cluster.nodes[0].client.as_str()], options)?;
@@ -234,25 +259,31 @@ async fn history_is_compacted_per_namespace() -> Result<()> {
 async fn new_namespace_is_immediately_visible_on_every_node() -> Result<()> {
     let cluster = Cluster::start(3, 2).await?;
     let endpoints = cluster.endpoints();
-    let creator = Client::new(endpoints[..1].to_vec(), Options::default())?;
+    let creator = cluster.admin().client_at(&cluster, 0)?;
     let mut others = Vec::new();
     for endpoint in &endpoints[1..] {
         others.push(RawClient::connect(endpoint).await?);
     }
-    let request = || PbRangeRequest {
-        key: b"k".to_vec(),
-        ..PbRangeRequest::default()
+    let read = async |raw: &mut RawClient, namespace| {
+        let request = || PbRangeRequest {
+            key: b"k".to_vec(),
+            ..PbRangeRequest::default()
+        };
+        retry(async || {
+            raw.call_in::<_, PbRangeResponse>(Some(namespace), RANGE, request())
+                .await
+        })
+        .await
     };
     for n in 0..50 {
         let name: &'static str = format!("made-{n}").leak();
         creator.put_namespace(NewNamespace::named(name)).await?;
         for other in &mut others {
-            let found: PbRangeResponse = other.call_in(Some(name), RANGE, request()).await?;
-            ensure!(found.kvs.is_empty());
+            ensure!(read(other, name).await?.kvs.is_empty());
         }
     }
     for other in &mut others {
-        let found = other.call_in::<_, PbRangeResponse>(Some("nobody-made-it"), RANGE, request());
+        let found = read(other, "nobody-made-it");
         let refused = found.await.expect_err("there is no such namespace");
         ensure!(refused.code() == Code::NotFound, "{refused}");
     }

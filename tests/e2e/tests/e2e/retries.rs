@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::native::{client, leader, transfer_leader, wait_voter};
-use e2e::{Cluster, until};
+use e2e::native::{client, leader, leadership, transfer_leader, wait_voter, with_stable_leaders};
+use e2e::{Cluster, retry, until, until_conclusive};
 use holdfast_client::v1::cluster_client::ClusterClient;
 use holdfast_client::v1::snapshots_client::SnapshotsClient;
 use holdfast_client::{NewNamespace, NodeId, PartitionId, v1};
@@ -27,8 +27,20 @@ impl Writes {
         })
     }
 
+    /// Sends all writes to one node until each gets a response. A request may time out during an election, and a
+    /// restarted node is unavailable at first.
+    async fn send(&self, cluster: &Cluster, position: usize, to: NodeId) -> Result<Vec<String>> {
+        let what = format!("node {} responds to every write", position + 1);
+        until(&what, TIMEOUT, || async {
+            self.send_once(&cluster.nodes[position].client, to)
+                .await
+                .map(Some)
+        })
+        .await
+    }
+
     /// Sends all writes to one endpoint and returns the responses, without key revisions.
-    async fn send(&self, endpoint: &str, to: NodeId) -> Result<Vec<String>> {
+    async fn send_once(&self, endpoint: &str, to: NodeId) -> Result<Vec<String>> {
         let mut stub: ClusterClient<Channel> = ClusterClient::connect(format!("http://{endpoint}")).await?;
         let mut responses = Vec::new();
         for (seq, quota_bytes) in [(1, 1000), (2, 1 << 20)] {
@@ -82,51 +94,43 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
     // Node 4 serves requests only once it has the cluster map.
     cluster.wait_ready(4).await?;
     let two = PartitionId(2);
-    for partition in [META, two] {
-        wait_voter(&api, partition, 1).await?;
-        transfer_leader(&api, partition, NodeId(1)).await?;
-    }
+    transfer_leader(&api, META, NodeId(1)).await?;
     let writes = Writes {
         session: api.open_session().await?.client_id,
     };
-    let first = writes.send(&cluster.nodes[1].client, NodeId(2)).await?;
-    ensure!(leader(&api, two).await? == NodeId(2));
+    let before = transfer_leader(&api, two, NodeId(1)).await?;
+    let first = writes.send(&cluster, 1, NodeId(2)).await?;
+    assert_ne!(leadership(&api, two).await?, before, "the leader was not moved");
 
     // Another client changes the map, and leaders move, both by transfer and by SIGKILL.
     api.put_namespace(NewNamespace::named("other")).await?;
-    transfer_leader(&api, two, NodeId(3)).await?;
     transfer_leader(&api, META, NodeId(2)).await?;
-    let replay = async |cluster: &Cluster, position: usize| -> Result<()> {
-        // A request may time out during an election, and a restarted node is unavailable at first.
-        let responses = until("every write gets a response", TIMEOUT, || async {
-            let endpoint = &cluster.nodes[position].client;
-            writes.send(endpoint, NodeId(2)).await.map(Some)
+    let replay = async |cluster: &Cluster, positions: &[usize]| {
+        // A transfer that is repeated moves the leader in every round, and an election only in some.
+        with_stable_leaders(&api, async || {
+            transfer_leader(&api, two, NodeId(3)).await?;
+            for position in positions {
+                let responses = writes.send(cluster, *position, NodeId(2)).await?;
+                assert_eq!(responses, first, "through node {}", position + 1);
+            }
+            ensure!(
+                leader(&api, two).await? == NodeId(3),
+                "the leader was moved again"
+            );
+            Ok(())
         })
         .await
-        .with_context(|| format!("through node {}", position + 1))?;
-        let text = format_args!("got {responses:?}, originally {first:?}");
-        assert!(responses == first, "{text}");
-        Ok(())
     };
-    for position in 0..4 {
-        replay(&cluster, position).await?;
-    }
+    replay(&cluster, &[0, 1, 2, 3]).await?;
     cluster.kill(1)?;
-    leader(&api, META).await?;
-    for position in [0, 2, 3] {
-        replay(&cluster, position).await?;
-    }
+    replay(&cluster, &[0, 2, 3]).await?;
     cluster.start_node(1)?;
     wait_voter(&api, META, 2).await?;
-    replay(&cluster, 1).await?;
+    replay(&cluster, &[1]).await?;
 
-    // Nothing was applied twice: the latest settings are in effect and the leader has not moved.
-    ensure!(
-        leader(&api, two).await? == NodeId(3),
-        "the leader was moved again"
-    );
+    // The first quota was not applied again.
     let mut kv = api.kv("team").await?;
-    kv.put("large", vec![7; 10_000], None).await?;
+    retry(async || kv.put("large", vec![7; 10_000], None).await).await?;
     cluster.assert_replicas_equal().await
 }
 
@@ -134,10 +138,17 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
 async fn retry_completes_a_failed_leader_transfer() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    let api = client(&cluster)?;
+    until_conclusive("a transfer is retried without an election", async || {
+        fail_and_retry_transfer(&mut cluster).await
+    })
+    .await
+}
+
+/// Returns `None` if the leader has changed unexpectedly. A defect would change it in every round.
+async fn fail_and_retry_transfer(cluster: &mut Cluster) -> Result<Option<()>> {
+    let api = client(cluster)?;
     let partition = PartitionId(1);
     let target = NodeId(3);
-    transfer_leader(&api, partition, NodeId(1)).await?;
     let session = Some(v1::Session {
         client_id: api.open_session().await?.client_id,
         seq: 1,
@@ -153,29 +164,37 @@ async fn retry_completes_a_failed_leader_transfer() -> Result<()> {
         let transferred = stub.transfer_leader(request).await?.into_inner();
         Ok(NodeId(transferred.leader_node))
     };
+    let repeat_transfer = async |endpoint: &str| {
+        until("the retry succeeds", TIMEOUT, || async {
+            transfer(endpoint).await.map(Some)
+        })
+        .await
+    };
     cluster.kill(2)?;
+    // After this, no node takes the target for the leader.
+    let before = transfer_leader(&api, partition, NodeId(1)).await?;
     let first = transfer(&cluster.nodes[0].client).await;
     ensure!(first.is_err(), "leadership moved to a dead node: {first:?}");
     cluster.start_node(2)?;
-    let again = until("the retry succeeds", TIMEOUT, || async {
-        transfer(&cluster.nodes[1].client).await.map(Some)
-    });
-    ensure!(again.await? == target && leader(&api, partition).await? == target);
-    // After a later transfer, a retry returns the original response and does not move the leader.
-    transfer_leader(&api, partition, NodeId(1)).await?;
-    for node in &cluster.nodes {
-        ensure!(transfer(&node.client).await? == target);
+    assert_eq!(repeat_transfer(&cluster.nodes[1].client).await?, target);
+    let after = leadership(&api, partition).await?;
+    assert_ne!(after, before, "the retry did not move the leader");
+    if after.node != target {
+        return Ok(None);
     }
-    let leads = leader(&api, partition).await?;
-    ensure!(leads == NodeId(1), "moved again, to {leads}");
-    Ok(())
+    // After a later transfer, a retry returns the original response and does not move the leader.
+    let later = transfer_leader(&api, partition, NodeId(1)).await?;
+    for node in &cluster.nodes {
+        assert_eq!(repeat_transfer(&node.client).await?, target);
+    }
+    Ok((leadership(&api, partition).await? == later).then_some(()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn balance_runs_once_per_sequence_number() -> Result<()> {
     let cluster = Cluster::start(3, 6).await?;
     let api = client(&cluster)?;
-    let stub = ClusterClient::connect(format!("http://{}", cluster.nodes[1].client)).await?;
+    let stub = ClusterClient::new(cluster.retrying_connection(1).await?);
     let balance = async |client_id: u64, dry_run: bool| {
         let session = Some(v1::Session { client_id, seq: 1 });
         let mut stub = stub.clone();
@@ -193,11 +212,11 @@ async fn balance_runs_once_per_sequence_number() -> Result<()> {
     let session = api.open_session().await?.client_id;
     balance(session, false).await?;
     api.set_frozen(true).await?;
-    for partition in 1..=6 {
-        transfer_leader(&api, PartitionId(partition), NodeId(1)).await?;
-    }
-    // The plan omits the partitions of a leader that is slow to report.
+    // An election can spread the leaders again, and the plan omits those of a node that is slow to report.
     until("there are leaders to balance", TIMEOUT, || async {
+        for partition in 1..=6 {
+            transfer_leader(&api, PartitionId(partition), NodeId(1)).await?;
+        }
         let moves = balance(session, true).await?;
         Ok((!moves.is_empty()).then_some(()))
     })
