@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use e2e::cli::Cli;
 use e2e::load::{Load, NAMESPACES, random_bytes};
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until};
 use holdfast_client::{Options, connect_kv};
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ async fn wait_for_move(cli: &Cli, reason: &str) -> Result<()> {
 
 async fn fill(cluster: &Cluster, namespace: &str, bytes: usize) -> Result<()> {
     let mut keys = connect_kv(cluster.endpoints(), namespace, Options::default()).await?;
-    keys.put("large", random_bytes(1, bytes), None).await?;
+    retry(async || keys.put("large", random_bytes(1, bytes), None).await).await?;
     Ok(())
 }
 

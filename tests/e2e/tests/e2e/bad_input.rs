@@ -44,7 +44,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Error>, code: Code, tex
 async fn invalid_requests_return_etcd_codes_and_messages() -> Result<()> {
     let cluster = Cluster::start(3, 2).await?;
     for position in 0..3 {
-        let mut client = cluster.client(position).await?;
+        let mut client = cluster.retrying_client(position).await?;
         let big = vec![b'x'; 17 * 1024];
         let huge = vec![b'x'; 1600 * 1024];
         assert_rejected(
@@ -113,7 +113,7 @@ async fn invalid_requests_return_etcd_codes_and_messages() -> Result<()> {
             .await
             .context("a valid put failed")?;
     }
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     let revision = client
         .put("k", "v", None)
         .await?
@@ -121,7 +121,7 @@ async fn invalid_requests_return_etcd_codes_and_messages() -> Result<()> {
         .context("header")?
         .revision();
     client.put("k", "w", None).await?;
-    client.compact(revision + 1, None).await?;
+    e2e::etcd::compact(&mut client, revision + 1).await?;
     let old = GetOptions::new().with_revision(revision);
     assert_rejected(
         client.get("k", Some(old)).await,

@@ -190,7 +190,11 @@ async fn an_action_needs_the_setting_the_form_token_and_the_same_origin() -> Res
 async fn without_authorization_no_page_shows_data_unless_configured() -> Result<()> {
     let cluster = start(&["console.show_data=true"]).await?;
     let _agent = Daemon::agent(&cluster, "host-1", "a")?;
-    cluster.client(0).await?.put(PLANTED[0], PLANTED[1], None).await?;
+    cluster
+        .retrying_client(0)
+        .await?
+        .put(PLANTED[0], PLANTED[1], None)
+        .await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     cli.write("web.toml", SERVICE)?;
     cli.check("service apply web.toml", 0, &[])?;
@@ -336,12 +340,7 @@ async fn logout_and_revocation_end_a_session_and_its_stream() -> Result<()> {
 
 #[tokio::test]
 async fn streams_are_limited_and_do_not_delay_a_shutdown() -> Result<()> {
-    let mut cluster = start(&[]).await?;
-    cluster.stop(0).await?;
-    let long_drain = ["--set", "limits.drain_timeout_ms=600000"];
-    cluster.nodes[0].extra_args.extend(long_drain.map(str::to_owned));
-    cluster.start_node(0)?;
-    cluster.wait_ready(1).await?;
+    let mut cluster = Cluster::start_single(&["limits.drain_timeout_ms=600000"], 1).await?;
     let browser = Browser::new(&cluster, 0);
     let streams = (0..32).map(|_| open_stream(&browser, "/console/cluster"));
     let mut streams = streams.collect::<Result<Vec<_>>>()?;

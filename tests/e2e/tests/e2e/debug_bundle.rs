@@ -111,7 +111,7 @@ async fn a_bundle_has_every_node_and_no_secret() -> Result<()> {
     cluster.wait_ready(2).await?;
     let _agent = cluster.agent("host-1", "a")?;
     let admin = cluster.admin().cli(&cluster, 0)?;
-    let mut kv = cluster.client(0).await?;
+    let mut kv = cluster.retrying_client(0).await?;
     kv.put(format!("{MARKER}-key"), format!("{MARKER}-value"), None)
         .await?;
     admin.write("password", PASSWORD)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::raw::RawClient;
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until};
 use etcd_client::proto::{
     PbLeaseGrantRequest, PbLeaseGrantResponse, PbLeaseTimeToLiveRequest, PbLeaseTimeToLiveResponse,
     PbPutRequest, PbPutResponse, PbWatchRequest, PbWatchRequestUnion, PbWatchResponse,
@@ -78,7 +78,11 @@ async fn deleted_namespace_is_gone_on_every_node_and_its_name_is_reusable() -> R
         })
     });
     let _revisions: Vec<i64> = puts.buffer_unordered(64).try_collect().await?;
-    grant(&mut clients[0]).await?;
+    // A repeated grant finds the lease if the first attempt was applied.
+    match retry(async || grant(&mut clients[0]).await).await {
+        Err(status) if !status.message().contains("lease already exists") => return Err(status.into()),
+        _ => {}
+    }
     let mut watches = Vec::new();
     for raw in &mut clients {
         watches.push(watch(raw).await?);
@@ -101,7 +105,7 @@ async fn deleted_namespace_is_gone_on_every_node_and_its_name_is_reusable() -> R
     );
 
     for raw in &mut clients {
-        let late = put(raw, "late".to_owned())
+        let late = retry(async || put(raw, "late".to_owned()).await)
             .await
             .err()
             .context("a late put succeeded")?;

@@ -94,7 +94,7 @@ async fn compare_often(cluster: &mut Cluster, position: usize) -> Result<()> {
 async fn start_diverged(nodes: usize) -> Result<(Cluster, u64)> {
     let mut cluster = Cluster::start(nodes as u16, 1).await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    cluster.client(0).await?.put("k", RIGHT, None).await?;
+    cluster.retrying_client(0).await?.put("k", RIGHT, None).await?;
     cluster.assert_replicas_equal().await?;
     let last = nodes - 1;
     cluster.stop(last).await?;
@@ -147,7 +147,7 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
         compare_often(&mut cluster, position).await?;
     }
     let before = cluster.json(0, &["partitions", "show", "1"])?["replicas"].clone();
-    cluster.client(0).await?.put("k", "new", None).await?;
+    cluster.retrying_client(0).await?.put("k", "new", None).await?;
     let leader = until("an alarm is raised", TIMEOUT, || async {
         // An election moves the alarm to the other node, and the status omits a node that is slow to report.
         let leader = *alarms(&cluster).await?.first().context("no alarm")?;
@@ -160,8 +160,9 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
     .await?;
     // Only the leader compares replicas, so a former leader clears its alarm.
     let next = 3 - leader;
-    native::transfer_leader(&native::client(&cluster)?, PARTITION, NodeId(next)).await?;
+    let api = native::client(&cluster)?;
     until("only the new leader raises the alarm", TIMEOUT, || async {
+        native::transfer_leader(&api, PARTITION, NodeId(next)).await?;
         Ok((alarms(&cluster).await? == [next]).then_some(()))
     })
     .await?;
@@ -183,8 +184,13 @@ async fn divergence_between_two_replicas_is_reported_and_both_are_kept() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_that_diverges_from_the_majority_is_quarantined_and_replaced() -> Result<()> {
     let (mut cluster, replica) = start_diverged(3).await?;
-    cluster.client(0).await?.put("k", "new", None).await?;
-    let (equal, hashes) = check(&cluster)?;
+    cluster.retrying_client(0).await?.put("k", "new", None).await?;
+    let (equal, hashes) = until("every replica reports its hash", TIMEOUT, || async {
+        let (equal, hashes) = check(&cluster)?;
+        let is_complete = hashes.iter().all(|(_, hash)| !hash.is_empty());
+        Ok(is_complete.then_some((equal, hashes)))
+    })
+    .await?;
     ensure!(!equal && hashes.len() == 3, "{hashes:?}");
     ensure!(
         hashes[0].1 == hashes[1].1 && hashes[0].1 != hashes[2].1,
@@ -192,8 +198,10 @@ async fn replica_that_diverges_from_the_majority_is_quarantined_and_replaced() -
     );
     // Any earlier, the leader's own comparison could have replaced the replica before the check above.
     compare_often(&mut cluster, 0).await?;
-    native::transfer_leader(&native::client(&cluster)?, PARTITION, NodeId(1)).await?;
+    let api = native::client(&cluster)?;
     until("an alarm is raised", TIMEOUT, || async {
+        // Only node 1 compares often, and an election can take its leadership.
+        native::transfer_leader(&api, PARTITION, NodeId(1)).await?;
         Ok(alarms(&cluster).await?.first().copied())
     })
     .await?;
@@ -237,7 +245,11 @@ async fn replica_that_diverges_from_the_majority_is_quarantined_and_replaced() -
     .await?;
     for position in 0..3 {
         let stale = GetOptions::new().with_serializable();
-        let found = cluster.client(position).await?.get("k", Some(stale)).await?;
+        let found = cluster
+            .retrying_client(position)
+            .await?
+            .get("k", Some(stale))
+            .await?;
         ensure!(found.kvs()[0].value() == b"new", "{found:?}");
     }
     Ok(())

@@ -8,7 +8,7 @@ use e2e::{Cluster, until};
 use serde_json::Value;
 
 /// More than a minute, because windows start and end on minute boundaries.
-const TIMEOUT: Duration = Duration::from_secs(100);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[expect(clippy::disallowed_methods, reason = "schedules follow the wall clock")]
 fn wall_s() -> u64 {
@@ -17,10 +17,15 @@ fn wall_s() -> u64 {
         .map_or(0, |since| since.as_secs())
 }
 
-/// The UTC time of day `later` minutes from now.
-fn minute(later: u64) -> String {
-    let minute = (wall_s() / 60 + later) % (24 * 60);
-    format!("{:02}:{:02}", minute / 60, minute % 60)
+/// The UTC time of day of a minute since the epoch.
+fn time_of_day(minute: u64) -> String {
+    format!("{:02}:{:02}", minute / 60 % 24, minute % 60)
+}
+
+/// The current minute, and the first that starts late enough for a test's checks before it.
+fn window_minutes() -> (u64, u64) {
+    let now_s = wall_s();
+    (now_s / 60, (now_s + 20).div_ceil(60))
 }
 
 /// Applies a service with one instance and an optional downtime window.
@@ -56,13 +61,9 @@ async fn downtime_stops_an_instance_and_restarts_the_same_one() -> Result<()> {
     let _host = Daemon::agent(&cluster, "host-a", "a")?;
     apply(&cluster, "early", None)?;
     let early = wait_instance(&cluster, "early", true).await?;
-    // Leaves enough of the current minute for the checks below.
-    until("at least 20 s of the minute remain", TIMEOUT, || async {
-        Ok((wall_s() % 60 < 40).then_some(()))
-    })
-    .await?;
-    apply(&cluster, "early", Some((minute(0), minute(1))))?;
-    apply(&cluster, "late", Some((minute(1), minute(3))))?;
+    let (start, end) = window_minutes();
+    apply(&cluster, "early", Some((time_of_day(start), time_of_day(end))))?;
+    apply(&cluster, "late", Some((time_of_day(end), time_of_day(end + 2))))?;
     let late = wait_instance(&cluster, "late", true).await?;
     ensure!(wait_instance(&cluster, "early", false).await? == early);
     let description: Value = cluster.json(0, &["service", "describe", "early"])?;
@@ -78,8 +79,7 @@ async fn downtime_stops_an_instance_and_restarts_the_same_one() -> Result<()> {
 
 /// Waits until the service has exactly this many instances and all are ready.
 async fn wait_instance_count(cluster: &Cluster, expected: usize) -> Result<()> {
-    // The window lasts for two minutes at most.
-    until("the instance count is as scheduled", 2 * TIMEOUT, || async {
+    until("the instance count is as scheduled", TIMEOUT, || async {
         let list = cluster.json(0, &["instance", "list", "web"])?;
         let instances = list["instances"].as_array().context("no list")?;
         let reached =
@@ -93,8 +93,9 @@ async fn wait_instance_count(cluster: &Cluster, expected: usize) -> Result<()> {
 async fn schedule_overrides_the_instance_count_during_its_window() -> Result<()> {
     let cluster = Cluster::start(1, 2).await?;
     let _host = Daemon::agent(&cluster, "host-a", "a")?;
-    let from = minute(0);
-    let end = minute(2);
+    let (start, end) = window_minutes();
+    let from = time_of_day(start);
+    let end = time_of_day(end);
     let file = cluster.dir.path().join("web.toml");
     let schedule = format!("schedule = [{{ from = \"{from}\", until = \"{end}\", instances = 3 }}]");
     let text = format!("name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = 1\n{schedule}\n");

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::raw::RawClient;
-use e2e::{Cluster, native, until};
+use e2e::{Cluster, native, retry, until};
 use etcd_client::proto::{
     PbAlarmRequest, PbAlarmResponse, PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeStreamResponse,
 };
 use etcd_client::{GetOptions, LockOptions};
-use holdfast_client::{NewNamespace, NodeId, PartitionId};
+use holdfast_client::NewNamespace;
 use tonic::Code;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +55,11 @@ async fn alarm_restricts_its_namespace_on_every_node_until_it_is_disarmed() -> R
             ..PbPutRequest::default()
         };
         let mut raw = RawClient::connect(endpoint).await?;
-        let result: Result<PbPutResponse, _> = raw.call_in(namespace, "/etcdserverpb.KV/Put", request).await;
+        let put = async || {
+            raw.call_in(namespace, "/etcdserverpb.KV/Put", request.clone())
+                .await
+        };
+        let result: Result<PbPutResponse, _> = retry(put).await;
         Ok(result.map_or_else(|status| status.code(), |_| Code::Ok))
     };
     let no_space = PbAlarmRequest {
@@ -64,7 +68,10 @@ async fn alarm_restricts_its_namespace_on_every_node_until_it_is_disarmed() -> R
         alarm: 1,
     };
     let mut raw = RawClient::connect(&cluster.nodes[0].client).await?;
-    let _: PbAlarmResponse = raw.call("/etcdserverpb.Maintenance/Alarm", no_space).await?;
+    let _: PbAlarmResponse =
+        retry(async || raw.call("/etcdserverpb.Maintenance/Alarm", no_space).await).await?;
+    // The call does not wait for a node that is slow to report.
+    cluster.wait_ready(3).await?;
     for node in &cluster.nodes {
         assert_eq!(put(&node.client, None).await?, Code::ResourceExhausted);
         assert_eq!(put(&node.client, Some("team")).await?, Code::Ok);
@@ -82,6 +89,7 @@ async fn alarm_restricts_its_namespace_on_every_node_until_it_is_disarmed() -> R
         "memberID:2 alarm:NOSPACE"
     );
     etcdctl(&cluster.nodes[1].client, "alarm disarm")?;
+    cluster.wait_ready(3).await?;
     for node in &cluster.nodes {
         assert_eq!(put(&node.client, None).await?, Code::Ok);
     }
@@ -94,19 +102,27 @@ async fn balancer_moves_other_leaders_after_move_leader() -> Result<()> {
     let cluster = Cluster::start(3, 2).await?;
     let api = native::client(&cluster)?;
     let client = cluster.client(0).await?;
-    let partition = PartitionId(api.namespaces().await?[0].partition);
+    let partition = api.namespaces().await?[0].partition;
     for target in [1, 2, 3, 1] {
         until("the leader has moved", TIMEOUT, || async {
             Ok(Some(client.clone().move_leader(target).await?))
         })
         .await?;
-        until("the leaders are balanced", TIMEOUT, || async {
-            let mut leaders: Vec<u64> = api.partitions(&[]).await?.iter().map(|p| p.leader_node).collect();
-            leaders.sort_unstable();
-            Ok((leaders == [1, 2, 3]).then_some(()))
-        })
+        // After an election, the balancer returns the leadership to the target.
+        until(
+            "the leaders are balanced and the target leads",
+            TIMEOUT,
+            || async {
+                let partitions = api.partitions(&[]).await?;
+                let mut leaders: Vec<u64> = partitions.iter().map(|p| p.leader_node).collect();
+                leaders.sort_unstable();
+                let target_leads = partitions
+                    .iter()
+                    .any(|p| p.id == partition && p.leader_node == target);
+                Ok((leaders == [1, 2, 3] && target_leads).then_some(()))
+            },
+        )
         .await?;
-        assert_eq!(native::leader(&api, partition).await?, NodeId(target));
     }
     Ok(())
 }

@@ -15,9 +15,9 @@ mod watches;
 use std::fmt::Debug;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::Cluster;
 use e2e::etcd::Etcd;
 use e2e::raw::RawClient;
+use e2e::{Cluster, native, until_conclusive};
 use etcd_client::GetOptions;
 use tonic::codec::Codec;
 use tonic::{Code, Status};
@@ -32,6 +32,25 @@ struct Servers {
 }
 
 impl Servers {
+    /// Runs a comparison on new servers. A write that an election has failed cannot be repeated, because the revisions
+    /// would differ if it was applied, so the comparison then starts again. A mismatch is never excused.
+    async fn run(comparison: impl AsyncFn(&mut Servers) -> Result<()>) -> Result<()> {
+        until_conclusive("the comparison runs without an election", async || {
+            let mut servers = Servers::start().await?;
+            let api = native::client(&servers.cluster)?;
+            let before = native::leaderships(&api, &[]).await?;
+            if let Err(error) = comparison(&mut servers).await {
+                if native::leaderships(&api, &[]).await? == before {
+                    return Err(error);
+                }
+                eprintln!("a leader has changed, so this failure is inconclusive: {error:#}");
+                return servers.finish().await.map(|()| None);
+            }
+            servers.finish().await.map(Some)
+        })
+        .await
+    }
+
     async fn start() -> Result<Servers> {
         Ok(Servers {
             cluster: Cluster::start(3, 2).await?,
@@ -145,40 +164,36 @@ fn mask_header(mut text: String) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_match_etcd() -> Result<()> {
-    let mut servers = Servers::start().await?;
-    steps::compare(&mut servers).await?;
-    servers.finish().await
+    Servers::run(async |servers| steps::compare(servers).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_case_requests_match_etcd() -> Result<()> {
-    let mut servers = Servers::start().await?;
-    requests::ranges(&mut servers).await?;
-    requests::transactions(&mut servers).await?;
-    requests::leases(&mut servers).await?;
-    requests::compactions(&mut servers).await?;
-    requests::malformed_requests(&mut servers).await?;
-    servers.finish().await
+    Servers::run(async |servers| {
+        requests::ranges(servers).await?;
+        requests::transactions(servers).await?;
+        requests::leases(servers).await?;
+        requests::compactions(servers).await?;
+        requests::malformed_requests(servers).await
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_streams_match_etcd() -> Result<()> {
-    let mut servers = Servers::start().await?;
-    watches::compare(&mut servers).await?;
-    servers.finish().await
+    Servers::run(async |servers| watches::compare(servers).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_and_elections_match_etcd() -> Result<()> {
-    let mut servers = Servers::start().await?;
-    locks::locks(&mut servers).await?;
-    locks::elections(&mut servers).await?;
-    servers.finish().await
+    Servers::run(async |servers| {
+        locks::locks(servers).await?;
+        locks::elections(servers).await
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_and_maintenance_match_etcd() -> Result<()> {
-    let mut servers = Servers::start().await?;
-    members::compare(&mut servers).await?;
-    servers.finish().await
+    Servers::run(async |servers| members::compare(servers).await).await
 }

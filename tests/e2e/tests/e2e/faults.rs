@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::load::Load;
-use e2e::{Cluster, native, until};
+use e2e::{Cluster, native, retry, until};
 use etcd_client::{Client, Compare, CompareOp, LockOptions, Txn, TxnOp};
 use holdfast_client::PartitionId;
 
@@ -79,10 +79,10 @@ async fn paused_leader_serves_no_stale_read_after_resuming() -> Result<()> {
     for round in 0..3 {
         let leader = leader_of_default(&cluster).await?;
         let mut paused = cluster.client(leader).await?;
-        let writer = cluster.client((leader + 1) % 3).await?;
+        let writer = cluster.retrying_client((leader + 1) % 3).await?;
         let old = format!("old {round}");
         writer.clone().put("k", old.clone(), None).await?;
-        let found = paused.get("k", None).await?;
+        let found = retry(async || paused.get("k", None).await).await?;
         ensure!(found.kvs()[0].value() == old.as_bytes(), "{found:?}");
         cluster.signal(leader, libc::SIGSTOP)?;
         let new = format!("new {round}");
@@ -105,7 +105,7 @@ async fn paused_leader_serves_no_stale_read_after_resuming() -> Result<()> {
             }
         }
         cluster.wait_ready(3).await?;
-        let found = paused.get("k", None).await?;
+        let found = retry(async || paused.get("k", None).await).await?;
         let fresh = found.kvs()[0].value() == new.as_bytes();
         assert!(fresh, "a stale read: {found:?}");
     }
@@ -169,7 +169,7 @@ async fn lease_survives_failover_and_expires_on_time() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
     let leader = leader_of_default(&cluster).await?;
     let other = (leader + 1) % 3;
-    let mut client = cluster.client(other).await?;
+    let mut client = cluster.retrying_client(other).await?;
     // The lease begins between `requested` and `granted`.
     let requested = tokio::time::Instant::now();
     let lease = client.lease_grant(12, None).await?.id();
@@ -209,7 +209,7 @@ async fn renewal_from_memory_survives_its_leader() -> Result<()> {
     const TTL_S: i64 = 8;
     let mut cluster = Cluster::start(3, 1).await?;
     let leader = leader_of_default(&cluster).await?;
-    let mut client = cluster.client((leader + 1) % 3).await?;
+    let mut client = cluster.retrying_client((leader + 1) % 3).await?;
     let lease = client.lease_grant(TTL_S, None).await?.id();
     let options = etcd_client::PutOptions::new().with_lease(lease);
     client.put("leased", "here", Some(options)).await?;
@@ -338,14 +338,18 @@ async fn pause(cluster: &Cluster, position: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn fencing_rejects_writes_of_a_former_lock_holder() -> Result<()> {
     let cluster = Cluster::start(3, 1).await?;
-    cluster.client(0).await?.put(GUARDED, padded(0), None).await?;
+    cluster
+        .retrying_client(0)
+        .await?
+        .put(GUARDED, padded(0), None)
+        .await?;
     for pause_leader in [false, true] {
         let leader = leader_of_default(&cluster).await?;
         let paused = if pause_leader { leader } else { (leader + 1) % 3 };
         let mut first = cluster.client(paused).await?;
-        let mut second = cluster.client((leader + 2) % 3).await?;
+        let mut second = cluster.retrying_client((leader + 2) % 3).await?;
         let long = second.lease_grant(60, None).await?;
-        let short = first.lease_grant(3, None).await?;
+        let short = retry(async || first.lease_grant(3, None).await).await?;
         let held = lock_and_write(&first, short.id()).await?;
         pause(&cluster, paused).await?;
         let late = [true, false].repeat(4).into_iter().map(|check_lock| {
@@ -375,7 +379,11 @@ async fn fencing_rejects_writes_of_a_former_lock_holder() -> Result<()> {
             assert!(!written, "{text}");
         }
         for position in 0..3 {
-            let found = cluster.client(position).await?.get(GUARDED, None).await?;
+            let found = cluster
+                .retrying_client(position)
+                .await?
+                .get(GUARDED, None)
+                .await?;
             let value = found.kvs()[0].value();
             let fresh = value == padded(next.token).as_bytes();
             assert!(fresh, "a stale read: {found:?}");

@@ -54,7 +54,11 @@ async fn wiped_node_is_rejected_under_its_old_id() -> Result<()> {
         text.contains("another incarnation: the data directory of node 3 was wiped"),
         "the error does not mention the wipe:\n{text}"
     );
-    cluster.client(0).await?.put("after", "served", None).await?;
+    cluster
+        .retrying_client(0)
+        .await?
+        .put("after", "served", None)
+        .await?;
     let list = cluster.json(0, &["nodes", "list"])?;
     let nodes = list["nodes"].as_array().context("no nodes")?;
     ensure!(nodes.len() == 3, "the wiped node joined under a new id: {list}");
@@ -80,7 +84,7 @@ async fn duplicate_node_id_is_rejected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_directory_is_rejected_while_the_original_runs() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
-    let load = Load::start(cluster.endpoints()[..2].to_vec(), 4);
+    let load = Load::start_light(cluster.endpoints()[..2].to_vec(), 4);
     cluster.stop(2).await?;
     let fourth = cluster.dir.path().join("node-4");
     copy_directory(&cluster.nodes[2].data, &fourth)?;

@@ -79,13 +79,7 @@ where
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_deletions_do_not_hold_up_other_partitions() -> Result<()> {
-    let mut cluster = Cluster::start(1, 2).await?;
-    cluster.stop(0).await?;
-    cluster.nodes[0]
-        .extra_args
-        .extend(["--set", "limits.request_timeout_ms=60000"].map(String::from));
-    cluster.start_node(0)?;
-    cluster.wait_ready(1).await?;
+    let cluster = Cluster::start_single(&["limits.request_timeout_ms=60000"], 2).await?;
     // The harness's client would give up before the node's request timeout.
     let mut kv = Client::connect([&cluster.nodes[0].client], None).await?;
     let mut other = other_partition(&cluster).await?;

@@ -296,6 +296,6 @@ async fn node_rejoins_at_a_new_address() -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    cluster.client(2).await?.put("k", "v", None).await?;
+    cluster.retrying_client(2).await?.put("k", "v", None).await?;
     cluster.assert_replicas_equal().await
 }

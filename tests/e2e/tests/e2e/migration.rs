@@ -315,7 +315,7 @@ async fn save(
 async fn every_node_saves_one_point_in_time() -> Result<()> {
     // With one partition, the fourth node has no replica.
     let cluster = Cluster::start(4, 1).await?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     let cli = Cli::new(&cluster.nodes[3].client)?;
     populate(&cluster.nodes[0].client).await?;
     let path = cluster.dir.path().join("backup.db");

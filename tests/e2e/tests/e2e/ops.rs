@@ -115,7 +115,7 @@ async fn metrics_parse_and_include_the_required_samples() -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     client.put("k", "v", None).await?;
     ensure!(
         client.put("", "v", None).await.is_err(),
@@ -337,20 +337,14 @@ fn id_of(metadata: &tonic::metadata::MetadataMap) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_id_is_logged_on_every_node_that_handles_the_request() -> Result<()> {
-    let mut cluster = Cluster::start(3, 1).await?;
-    for position in 0..3 {
-        cluster.stop(position).await?;
-        cluster.nodes[position].extra_args = vec!["--log-level".into(), "debug".into()];
-        cluster.start_node(position)?;
-        cluster.wait_ready(3).await?;
-    }
-    cluster.holdfast(0, &["partitions", "freeze"])?;
-    let leader = until("the partition has a leader", TIMEOUT, || async {
-        let list = cluster.json(0, &["partitions", "list", "1"])?;
-        let leader = list["partitions"][0]["leader_node"].as_u64();
-        Ok(leader.filter(|node| *node > 0).map(|node| node as usize - 1))
-    })
-    .await?;
+    let cluster = Cluster::start_with(&["log.level=debug"], Vec::new(), 1).await?;
+    let api = native::client(&cluster)?;
+    native::with_stable_leaders(&api, async || check_request_ids(&cluster).await).await
+}
+
+/// Sends requests to a follower, which forwards them to the leader.
+async fn check_request_ids(cluster: &Cluster) -> Result<()> {
+    let leader = native::leader(&native::client(cluster)?, PartitionId(1)).await?.0 as usize - 1;
     let other = (leader + 1) % 3;
     let address = &cluster.nodes[other].client;
     let response = put(address, "order-17", 0).await?;
@@ -449,11 +443,7 @@ async fn error_without_a_leader_states_that_nothing_was_done() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_watch_gets_progress_notifications_at_the_configured_interval() -> Result<()> {
-    let mut cluster = Cluster::start(1, 1).await?;
-    cluster.stop(0).await?;
-    cluster.nodes[0].extra_args = vec!["--set".into(), "limits.watch_progress_ms=200".into()];
-    cluster.start_node(0)?;
-    cluster.wait_ready(1).await?;
+    let cluster = Cluster::start_single(&["limits.watch_progress_ms=200"], 1).await?;
     let mut client = cluster.client(0).await?;
     let options = etcd_client::WatchOptions::new().with_progress_notify();
     let mut watch = client.watch("quiet", Some(options)).await?;

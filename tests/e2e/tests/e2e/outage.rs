@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::etcd::connect_requiring_leader;
 use e2e::native::{client, transfer_leader};
 use e2e::raw::RawClient;
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until};
 use etcd_client::{GetOptions, PutOptions};
 use futures::StreamExt;
 use holdfast_client::{NodeId, PartitionId, v1};
@@ -34,8 +34,10 @@ async fn lease_survives_an_outage_longer_than_its_ttl() -> Result<()> {
     const TTL: Duration = Duration::from_secs(8);
     let mut cluster = cluster_led_by(1).await?;
     let mut kv = cluster.client(0).await?;
-    let lease = kv.lease_grant(TTL.as_secs() as i64, None).await?.id();
-    kv.put("lock", "held", Some(PutOptions::new().with_lease(lease)))
+    let mut holder = cluster.retrying_client(0).await?;
+    let lease = holder.lease_grant(TTL.as_secs() as i64, None).await?.id();
+    holder
+        .put("lock", "held", Some(PutOptions::new().with_lease(lease)))
         .await?;
     cluster.kill(1)?;
     cluster.kill(2)?;
@@ -131,7 +133,7 @@ async fn node_without_a_leader_ends_streams_and_honours_require_leader() -> Resu
         let path = "/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints";
         let eds = open::<_, envoy::DiscoveryResponse>(endpoint, path, request).await?;
         let mut strict = connect_requiring_leader(endpoint).await?;
-        let lease = strict.lease_grant(600, None).await?.id();
+        let lease = retry(async || strict.lease_grant(600, None).await).await?.id();
         let (_keeper, mut renewals) = strict.lease_keep_alive(lease).await?;
 
         cluster.kill(1)?;
@@ -170,7 +172,11 @@ fn move_node(cluster: &mut Cluster, position: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_forms_again_after_its_nodes_move_to_new_addresses() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
-    cluster.client(0).await?.put("key", "value", None).await?;
+    cluster
+        .retrying_client(0)
+        .await?
+        .put("key", "value", None)
+        .await?;
     // A majority moves and reaches the remaining node at its old address. Then all move and have only `--join`.
     for moved in [1..3, 0..3] {
         for position in moved.clone() {
@@ -190,7 +196,15 @@ async fn cluster_forms_again_after_its_nodes_move_to_new_addresses() -> Result<(
         })
         .await?;
         for position in 0..3 {
-            ensure!(cluster.client(position).await?.get("key", None).await?.count() == 1);
+            ensure!(
+                cluster
+                    .retrying_client(position)
+                    .await?
+                    .get("key", None)
+                    .await?
+                    .count()
+                    == 1
+            );
         }
     }
     cluster.assert_replicas_equal().await

@@ -39,11 +39,7 @@ async fn write(mut client: Client, end: Instant) -> Result<usize> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_is_renewed_while_puts_are_rejected() -> Result<()> {
-    let mut cluster = Cluster::start(1, 1).await?;
-    cluster.stop(0).await?;
-    cluster.nodes[0].extra_args = vec!["--set".into(), "limits.partition_queue=4".into()];
-    cluster.start_node(0)?;
-    cluster.wait_ready(1).await?;
+    let cluster = Cluster::start_single(&["limits.partition_queue=4"], 1).await?;
     let mut client = cluster.client(0).await?;
     let lease = client.lease_grant(TTL.as_secs() as i64, None).await?.id();
     let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;

@@ -8,7 +8,7 @@ use e2e::cli::Cli;
 use e2e::daemon::Daemon;
 use e2e::load::{Load, assert_present};
 use e2e::s3::{Bucket, Fault, SECRET};
-use e2e::{Cluster, secure, until};
+use e2e::{Cluster, retry, secure, until};
 use etcd_client::{DeleteOptions, GetOptions};
 use holdfast_client::{Options, connect_kv};
 
@@ -55,14 +55,14 @@ async fn mark(cli: &Cli) -> Result<String> {
 /// Returns the revision.
 async fn put(cluster: &Cluster, namespace: &str, key: &str) -> Result<i64> {
     let mut keys = connect_kv(cluster.endpoints(), namespace, Options::default()).await?;
-    let put = keys.put(key, "value", None).await?;
+    let put = retry(async || keys.put(key, "value", None).await).await?;
     Ok(put.header().context("no header")?.revision())
 }
 
 /// The keys of a namespace, separated by spaces.
 async fn keys(cluster: &Cluster, namespace: &str) -> Result<String> {
     let mut keys = connect_kv(cluster.endpoints(), namespace, Options::default()).await?;
-    let found = keys.get("", Some(GetOptions::new().with_all_keys())).await?;
+    let found = retry(async || keys.get("", Some(GetOptions::new().with_all_keys())).await).await?;
     let names: Result<Vec<_>, _> = found.kvs().iter().map(|pair| pair.key_str()).collect();
     Ok(names?.join(" "))
 }
@@ -125,8 +125,7 @@ async fn namespace_and_cluster_are_restored_to_times_and_revisions_across_moves(
         cli.json(command)?;
     }
     let mut team = connect_kv(cluster.endpoints(), "team", Options::default()).await?;
-    team.delete("", Some(DeleteOptions::new().with_all_keys()))
-        .await?;
+    retry(async || team.delete("", Some(DeleteOptions::new().with_all_keys())).await).await?;
     put(&cluster, "team", "d").await?;
     mark(&cli).await?;
     assert_eq!(intervals(&cli)?.len(), 1);
@@ -177,7 +176,7 @@ async fn writes_since_the_last_set_survive_a_failover_and_the_loss_of_the_cluste
     let mut old = start(3, 2).await?;
     let cli = Cli::new(&old.nodes[0].client)?;
     mark(&cli).await?;
-    let load = Load::start(old.endpoints(), 4);
+    let load = Load::start_light(old.endpoints(), 4);
     load.progress(200, TIMEOUT).await?;
     old.kill(2)?;
     load.progress(200, TIMEOUT).await?;
@@ -257,7 +256,7 @@ async fn deleted_service_is_restored_to_a_time() -> Result<()> {
     mark(&cli).await?;
     cli.write(
         "web.toml",
-        "name = \"web\"\ncommand = [\"sleep\", \"612\"]\ninstances = 1\n",
+        "name = \"web\"\ncommand = [\"sleep\", \"612\"]\ninstances = 1\nupdate.bake = \"0ms\"\n",
     )?;
     cli.check("service apply web.toml --wait", 0, &[])?;
     let before = mark(&cli).await?;
@@ -286,7 +285,7 @@ async fn absent_repository_blocks_no_write_and_leaves_a_gap() -> Result<()> {
         status: 403,
         code: "AccessDenied",
     });
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     let lags = || {
         Ok::<_, anyhow::Error>(
             cli.json("status")?["problems"]
@@ -325,11 +324,7 @@ async fn absent_repository_blocks_no_write_and_leaves_a_gap() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn verification_and_retention_cover_the_archive() -> Result<()> {
-    let mut cluster = Cluster::empty(None)?;
-    cluster
-        .settings
-        .extend([ARCHIVE[0], ARCHIVE[1], "snapshots.keep_last=1"].map(str::to_owned));
-    let cluster = cluster.bootstrap(1, 1).await?;
+    let cluster = Cluster::start_single(&[ARCHIVE[0], ARCHIVE[1], "snapshots.keep_last=1"], 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     mark(&cli).await?;
     put(&cluster, "default", "old-marker").await?;

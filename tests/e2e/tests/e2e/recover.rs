@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use e2e::cli::Cli;
 use e2e::load::{Load, NAMESPACES, assert_present};
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until};
 use etcd_client::PutOptions;
 use holdfast_client::{Options, connect_kv};
 use serde_json::Value;
@@ -39,7 +39,7 @@ async fn survivors_keep_every_acknowledged_write_and_old_members_are_rejected() 
     let settings = ["raft.log_entries=100", "raft.log_entries_kept=10"];
     let mut old = Cluster::start_with(&settings, Vec::new(), 2).await?;
     let cli = Cli::new(&old.nodes[0].client)?;
-    let mut client = old.client(0).await?;
+    let mut client = old.retrying_client(0).await?;
     let lease = client.lease_grant(3600, None).await?.id();
     client
         .put("leased", "yes", Some(PutOptions::new().with_lease(lease)))
@@ -130,7 +130,7 @@ async fn survivors_keep_every_acknowledged_write_and_old_members_are_rejected() 
 async fn put_all(endpoint: &str, value: &str) -> Result<()> {
     for namespace in NAMESPACES {
         let mut keys = connect_kv([endpoint], namespace, Options::default()).await?;
-        keys.put("key", value, None).await?;
+        retry(async || keys.put("key", value, None).await).await?;
     }
     Ok(())
 }

@@ -10,26 +10,39 @@ use tokio::time::Instant;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough data that the state is worth fetching from the repository and the start of the log is purged.
-const VALUES: u64 = 48;
+const VALUES: u64 = 12;
 const VALUE_BYTES: usize = 1_000_000;
+/// The size from which a log is purged.
+const LOG_BYTES: u64 = 4_000_000;
 /// The rate limit for state transfers, far below what a node could send.
-const TRANSFER_BYTES_PER_SECOND: u64 = 8_000_000;
+const TRANSFER_BYTES_PER_SECOND: u64 = 4_000_000;
 
 async fn fill(cluster: &Cluster) -> Result<()> {
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     for key in 0..VALUES {
         client
             .put(format!("key-{key}"), random_bytes(key + 1, VALUE_BYTES), None)
             .await?;
     }
-    Ok(())
+    until("every node has purged its log", TIMEOUT, || async {
+        for position in 0..3 {
+            let bytes = metric(cluster, position, "holdfast_partition_log_bytes")?;
+            ensure!(
+                (1..=LOG_BYTES).contains(&bytes),
+                "node {}: {bytes} bytes",
+                position + 1
+            );
+        }
+        Ok(Some(()))
+    })
+    .await
 }
 
-/// The bytes of partition 1 that a node has fetched from the repository.
-fn fetched_bytes(cluster: &Cluster, position: usize) -> Result<u64> {
+/// A node's sample of a metric for partition 1, or 0 if it has none.
+fn metric(cluster: &Cluster, position: usize, name: &str) -> Result<u64> {
     let (_, text) = http::get(&cluster.nodes[position].http, "/metrics")?;
-    let name = "holdfast_snapshot_fetched_bytes_total{partition=\"1\"} ";
-    let number = text.lines().find_map(|line| line.strip_prefix(name));
+    let series = format!("{name}{{partition=\"1\"}} ");
+    let number = text.lines().find_map(|line| line.strip_prefix(&series));
     number.map_or(Ok(0), |number| number.parse().context("no number"))
 }
 
@@ -39,13 +52,15 @@ async fn move_replica(cluster: &Cluster, from: u64, to: u64) -> Result<u64> {
     let to_name = to.to_string();
     cluster.holdfast(0, &["partitions", "move", "1", "--from", &from, "--to", &to_name])?;
     cluster.assert_replicas_equal().await?;
-    fetched_bytes(cluster, to as usize - 1)
+    metric(cluster, to as usize - 1, "holdfast_snapshot_fetched_bytes_total")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_replica_uses_the_repository_and_falls_back_to_the_leader() -> Result<()> {
     let limit = format!("limits.transfer_bytes_per_second={TRANSFER_BYTES_PER_SECOND}");
-    let mut cluster = Cluster::start_with(&[&limit], Vec::new(), 1).await?;
+    let log_limit = format!("raft.log_bytes={LOG_BYTES}");
+    let settings = [&limit, &log_limit, "snapshots.fetch_bytes_min=8000000"];
+    let mut cluster = Cluster::start_with(&settings, Vec::new(), 1).await?;
     cluster.holdfast(0, &["partitions", "freeze"])?;
     fill(&cluster).await?;
     cluster.holdfast(0, &["snapshot", "create", "--wait"])?;

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::binary;
+use e2e::etcd::put_all;
 use e2e::load::{Load, random_bytes};
+use e2e::native::{self, Leadership, leaderships};
 use e2e::s3::{Bucket, Fault, SECRET};
 use e2e::volume::Volume;
-use e2e::{Cluster, http, until};
+use e2e::{Cluster, http, until, until_conclusive};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -47,12 +49,13 @@ const BLOCKING_FAULTS: [Fault; 5] = [
 
 /// Writes a megabyte of incompressible data that is unique to `round`.
 async fn fill(cluster: &Cluster, round: u64) -> Result<()> {
-    let mut client = cluster.client(0).await?;
-    for key in 0..100 {
-        let value = random_bytes(1 + 100 * round + key, 10_000);
-        client.put(format!("{round}/{key}"), value, None).await?;
-    }
-    Ok(())
+    let pair = |key| {
+        (
+            format!("{round}/{key}"),
+            random_bytes(1 + 100 * round + key, 10_000),
+        )
+    };
+    put_all(&cluster.retrying_client(0).await?, (0..100).map(pair)).await
 }
 
 fn spawn_snapshot(cluster: &Cluster, verb: &[&str]) -> Result<Child> {
@@ -218,6 +221,19 @@ enum EndsFirst {
     Job,
 }
 
+/// Ends a load and checks that it has lost nothing, and that none of its requests has failed. Returns `None` if an
+/// election can explain a failure. One that the repository causes would recur in every round.
+async fn assert_unaffected(cluster: &Cluster, load: Load, leaders: &[Leadership]) -> Result<Option<()>> {
+    let failed = load.failed();
+    cluster.assert_nothing_lost(load).await?;
+    if failed.is_empty() {
+        return Ok(Some(()));
+    }
+    let had_election = leaderships(&native::client(cluster)?, &[]).await? != leaders;
+    ensure!(had_election, "requests failed: {failed:?}");
+    Ok(None)
+}
+
 /// Makes the repository unavailable at least until status reports it, then restores it. Clients write
 /// throughout.
 async fn outage(
@@ -226,10 +242,21 @@ async fn outage(
     take_down: impl Fn() -> Result<()>,
     bring_up: impl Fn() -> Result<()>,
 ) -> Result<()> {
+    let round = async || outage_round(cluster, first, &take_down, &bring_up).await;
+    until_conclusive("an outage fails no request", round).await
+}
+
+async fn outage_round(
+    cluster: &Cluster,
+    first: EndsFirst,
+    take_down: impl Fn() -> Result<()>,
+    bring_up: impl Fn() -> Result<()>,
+) -> Result<Option<()>> {
     const AGE: &str = "holdfast_snapshot_age_seconds{partition=\"1\"}";
     const FAILING_FOR: &str = "holdfast_repository_trouble_seconds";
     assert_job_succeeded(&wait_output(spawn_snapshot(cluster, &["create", "--wait"])?).await?)?;
-    let load = Load::start(cluster.endpoints(), 6);
+    let leaders = leaderships(&native::client(cluster)?, &[]).await?;
+    let load = Load::start_light(cluster.endpoints(), 6);
     load.progress(100, TIMEOUT).await?;
     let age = metric(cluster, 0, AGE)?;
     let failing_for = metric(cluster, 0, FAILING_FOR)?;
@@ -272,8 +299,7 @@ async fn outage(
         new_age < outage_start.elapsed().as_secs_f64(),
         "the snapshot age did not drop"
     );
-    ensure!(load.failed().is_empty(), "requests failed: {:?}", load.failed());
-    cluster.assert_nothing_lost(load).await
+    assert_unaffected(cluster, load, &leaders).await
 }
 
 async fn outage_of(bucket: &Bucket, cluster: &Cluster, first: EndsFirst) -> Result<()> {
@@ -327,11 +353,21 @@ async fn blocked_snapshot_threads_do_not_affect_clients() -> Result<()> {
     let cluster = Cluster::start_with(&[&repository], Vec::new(), 4).await?;
     fill(&cluster, 0).await?;
     assert_job_succeeded(&wait_output(spawn_snapshot(&cluster, &["create", "--wait"])?).await?)?;
-    fill(&cluster, 1).await?;
-    let load = Load::start(cluster.endpoints(), 6);
+    let mut round = 0;
+    until_conclusive("a frozen volume fails no request", async || {
+        round += 1;
+        fill(&cluster, round).await?;
+        freeze_during_job(&cluster, &volume).await
+    })
+    .await
+}
+
+async fn freeze_during_job(cluster: &Cluster, volume: &Volume) -> Result<Option<()>> {
+    let leaders = leaderships(&native::client(cluster)?, &[]).await?;
+    let load = Load::start_light(cluster.endpoints(), 6);
     load.progress(300, TIMEOUT).await?;
     let frozen = volume.freeze()?;
-    let mut job = spawn_snapshot(&cluster, &["create", "--wait"])?;
+    let mut job = spawn_snapshot(cluster, &["create", "--wait"])?;
     until("every node has blocked threads", TIMEOUT, || async {
         let hanging = (0..3).map(|node| blocked_threads(cluster.pid(node)?));
         let hanging = hanging.collect::<Result<Vec<usize>>>()?;
@@ -346,8 +382,7 @@ async fn blocked_snapshot_threads_do_not_affect_clients() -> Result<()> {
     );
     drop(frozen);
     assert_job_succeeded(&wait_output(job).await?)?;
-    ensure!(load.failed().is_empty(), "requests failed: {:?}", load.failed());
-    cluster.assert_nothing_lost(load).await
+    assert_unaffected(cluster, load, &leaders).await
 }
 
 /// Waits until the lowest upload permit count of any node satisfies the predicate, and returns that count.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::binary;
+use e2e::etcd::put_all;
 use e2e::load::random_bytes;
 use e2e::{Cluster, until};
 use etcd_client::{GetOptions, PutOptions, WatchOptions, WatchStream};
@@ -117,17 +118,20 @@ async fn compacted(watch: &mut WatchStream) -> Result<i64> {
 /// The number of keys with this prefix.
 async fn count(cluster: &Cluster, position: usize, prefix: &str) -> Result<usize> {
     let options = GetOptions::new().with_prefix();
-    let found = cluster.client(position).await?.get(prefix, Some(options)).await?;
+    let found = cluster
+        .retrying_client(position)
+        .await?
+        .get(prefix, Some(options))
+        .await?;
     Ok(found.kvs().len())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_cluster_has_the_snapshot_state_and_keeps_working() -> Result<()> {
     let old = Cluster::start(3, 4).await?;
-    let mut writer = old.client(0).await?;
-    for key in 0..KEYS {
-        writer.put(format!("early-{key}"), key.to_string(), None).await?;
-    }
+    let mut writer = old.retrying_client(0).await?;
+    let early = (0..KEYS).map(|key| (format!("early-{key}"), key.to_string().into()));
+    put_all(&writer, early).await?;
     // With this value, this partition is restored from SST files and the others from images.
     writer.put("large", random_bytes(1, 100_000), None).await?;
     let lease = writer.lease_grant(3600, None).await?.id();

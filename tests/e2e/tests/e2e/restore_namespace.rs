@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::raw::RawClient;
-use e2e::{Cluster, until};
+use e2e::{Cluster, retry, until};
 use etcd_client::proto::{PbPutRequest, PbPutResponse, PbRangeRequest, PbRangeResponse};
 use futures::StreamExt;
 use tokio::sync::watch;
@@ -18,20 +18,27 @@ const VALUE_BYTES: usize = 500;
 const LARGE_KEYS: i64 = 300;
 const LARGE_BYTES: usize = 200_000;
 
-async fn put(
-    raw: &mut RawClient,
-    namespace: &'static str,
-    key: String,
-    value: Vec<u8>,
-) -> Result<i64, Status> {
+/// Returns the revision. An election fails the puts that are in flight.
+async fn put(raw: &mut RawClient, namespace: &'static str, key: String, value: Vec<u8>) -> Result<i64> {
     let request = PbPutRequest {
         key: key.into_bytes(),
         value,
         ..Default::default()
     };
-    let put: PbPutResponse = raw
-        .call_in(Some(namespace), "/etcdserverpb.KV/Put", request)
-        .await?;
+    let outcome = until("the put gets a response", TIMEOUT, || {
+        let mut raw = raw.clone();
+        let request = request.clone();
+        async move {
+            match raw
+                .call_in(Some(namespace), "/etcdserverpb.KV/Put", request)
+                .await
+            {
+                Err(status) if status.code() == Code::Unavailable => Err(status.into()),
+                outcome => Ok(Some(outcome)),
+            }
+        }
+    });
+    let put: PbPutResponse = outcome.await??;
     Ok(put.header.unwrap_or_default().revision)
 }
 
@@ -47,8 +54,19 @@ async fn range(
         revision,
         ..Default::default()
     };
-    raw.call_in(Some(namespace), "/etcdserverpb.KV/Range", request)
-        .await
+    read(raw, namespace, request).await
+}
+
+async fn read(
+    raw: &mut RawClient,
+    namespace: &'static str,
+    request: PbRangeRequest,
+) -> Result<PbRangeResponse, Status> {
+    retry(async || {
+        raw.call_in(Some(namespace), "/etcdserverpb.KV/Range", request.clone())
+            .await
+    })
+    .await
 }
 
 /// The number of keys in a namespace.
@@ -59,10 +77,7 @@ async fn count(raw: &mut RawClient, namespace: &'static str) -> Result<i64, Stat
         count_only: true,
         ..Default::default()
     };
-    let counted: PbRangeResponse = raw
-        .call_in(Some(namespace), "/etcdserverpb.KV/Range", request)
-        .await?;
-    Ok(counted.count)
+    Ok(read(raw, namespace, request).await?.count)
 }
 
 /// Writes to `team-a` until stopped, and returns the number of writes.
@@ -86,7 +101,7 @@ async fn namespace_is_restored_next_to_the_original() -> Result<()> {
         let mut raw = raw.clone();
         async move { put(&mut raw, "team-a", format!("key-{key}"), vec![0; VALUE_BYTES]).await }
     });
-    let revisions: Vec<Result<i64, Status>> = puts.buffer_unordered(64).collect().await;
+    let revisions: Vec<Result<i64>> = puts.buffer_unordered(64).collect().await;
     ensure!(revisions.iter().all(Result::is_ok));
     let before = range(&mut raw, "team-a", 0).await?;
     cluster.json(0, &["snapshot", "create", "--wait"])?;

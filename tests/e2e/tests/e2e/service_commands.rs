@@ -15,7 +15,7 @@ async fn service_is_applied_paused_and_deleted() -> Result<()> {
     let program = Cli::new(&cluster.nodes[0].client)?;
     program.write(
         "web.toml",
-        "name = \"web\"\ncommand = [\"sh\", \"-c\", \"echo first; echo second; exec sleep 60\"]\ninstances = 1\n",
+        "name = \"web\"\ncommand = [\"sh\", \"-c\", \"echo first; echo second; exec sleep 60\"]\ninstances = 1\nupdate.bake = \"0ms\"\n",
     )?;
     program.check(
         "service apply web.toml --dry-run",
@@ -44,7 +44,10 @@ async fn service_is_applied_paused_and_deleted() -> Result<()> {
         0,
         &["service web is unchanged at version 1"],
     )?;
-    program.write("web.yaml", "name: web\ncommand: [sleep, \"90\"]\ninstances: 1\n")?;
+    program.write(
+        "web.yaml",
+        "name: web\ncommand: [sleep, \"90\"]\ninstances: 1\nupdate: {bake: 0}\n",
+    )?;
     let stdout = program.check("service apply web.yaml -o json", 0, &[])?;
     let plan: Value = serde_json::from_str(&stdout)?;
     ensure!(
@@ -82,7 +85,7 @@ async fn removed_instance_is_not_replaced() -> Result<()> {
     let program = Cli::new(&cluster.nodes[0].client)?;
     program.write(
         "web.toml",
-        "name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = 3\n",
+        "name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = 3\nupdate.bake = \"0ms\"\n",
     )?;
     program.check("service apply web.toml --wait", 0, &["with 3 instances"])?;
     program.check(

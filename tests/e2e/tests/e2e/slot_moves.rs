@@ -121,7 +121,7 @@ async fn clients_keep_their_writes_history_watch_and_lease() -> Result<()> {
 async fn move_finishes_after_all_controllers_are_killed_during_the_copy() -> Result<()> {
     let mut cluster = Cluster::start(3, 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     for key in 0..30 {
         client
             .put(
@@ -147,7 +147,7 @@ async fn move_finishes_after_all_controllers_are_killed_during_the_copy() -> Res
     })
     .await?;
     cluster.wait_ready(3).await?;
-    let found = cluster.client(2).await?.get("large-29", None).await?;
+    let found = cluster.retrying_client(2).await?.get("large-29", None).await?;
     assert!(found.kvs()[0].value() == random_bytes(30, LARGEST_BYTES));
     cluster.assert_nothing_lost(load).await
 }
@@ -197,7 +197,9 @@ async fn service_is_reconciled_in_its_new_partition_and_keeps_its_instances() ->
     let _host = Daemon::agent(&cluster, "host-a", "a")?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     let apply = |instances: u32| {
-        let file = format!("name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = {instances}\n");
+        let file = format!(
+            "name = \"web\"\ncommand = [\"sleep\", \"600\"]\ninstances = {instances}\nupdate.bake = \"0ms\"\n"
+        );
         cli.write("web.toml", &file)?;
         cli.check(
             "service apply web.toml --wait",

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::binary;
+use e2e::etcd::put_all;
 use e2e::load::random_bytes;
 use e2e::s3::{Bucket, Fault, SECRET};
 use e2e::{Cluster, native, until};
@@ -19,12 +20,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 10_000;
 
 async fn put(cluster: &Cluster, keys: std::ops::Range<u32>) -> Result<()> {
-    let mut client = cluster.client(0).await?;
-    for key in keys {
-        let value = random_bytes(u64::from(key) + 1, VALUE_BYTES);
-        client.put(format!("key-{key}"), value, None).await?;
-    }
-    Ok(())
+    let pair = |key| {
+        (
+            format!("key-{key}"),
+            random_bytes(u64::from(key) + 1, VALUE_BYTES),
+        )
+    };
+    put_all(&cluster.retrying_client(0).await?, keys.map(pair)).await
 }
 
 /// Checks that every partition succeeded. Returns the set id and the total bytes uploaded.
@@ -167,7 +169,7 @@ async fn job_completes_when_the_serving_node_or_the_planner_dies() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_includes_writes_acknowledged_before_the_request() -> Result<()> {
     let cluster = Cluster::start(3, 2).await?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     for round in 0..6 {
         // Another job may already have a checkpoint of the partition.
         cluster.json(1, &["snapshot", "create"])?;

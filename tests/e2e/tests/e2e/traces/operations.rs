@@ -19,7 +19,7 @@ use super::{CALLER, TIMEOUT, assert_phases, continued, post, start, trace_id, tr
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_job_is_one_trace_across_nodes() -> Result<()> {
     let (cluster, collector) = start(3).await?;
-    let mut client = cluster.client(0).await?;
+    let mut client = cluster.retrying_client(0).await?;
     for key in 1..=30 {
         client
             .put(format!("private-{key}"), random_bytes(key, 10_000), None)
