@@ -6,7 +6,7 @@ import signal
 import sys
 import time
 
-from deployment import RECIPES, Deployment, Service, await_writes, edit, lost_writes
+from deployment import RECIPES, Deployment, Service, await_writes, edit, lost_writes, with_new_release
 from harness import until
 
 from clients import Load, Redis
@@ -32,7 +32,7 @@ def disturb(service: Service, load: Load) -> None:
     await_writes(load, 200)
 
     say("updating the service: the replicas, one switchover, then the old primary")
-    service.text = edit(service.text, "repl-backlog-size 64mb", "repl-backlog-size 32mb")
+    service.text = with_new_release(service.text)
     until("the update is accepted", lambda: service.apply() or True)
     until(
         "all instances are updated",
