@@ -1,7 +1,8 @@
 """A service instance that responds to every GET with its process id.
 
-Usage: instance.py DIRECTORY. Each start is recorded as DIRECTORY/PID, which holds the names of its
-environment variables. The instance exits when DIRECTORY is deleted.
+Usage: instance.py DIRECTORY [ACCESS_LOG]. Each start is recorded as DIRECTORY/PID, which holds the names of
+its environment variables. The instance exits when DIRECTORY is deleted. Before each response, it appends
+`PATH PID` to ACCESS_LOG.
 """
 
 import os
@@ -15,6 +16,9 @@ from pathlib import Path
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        if len(sys.argv) > 2:
+            with open(sys.argv[2], "a") as log:
+                log.write(f"{self.path} {os.getpid()}\n")
         body = str(os.getpid()).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))

@@ -9,12 +9,14 @@ import contextlib
 import http.client
 import itertools
 import json
+import re
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from demo_redis import say
 from deployment import RECIPES, Deployment, Member, Service, lost_writes
@@ -38,11 +40,39 @@ class Failure:
     text: str
 
 
+class CutOffByKill(Exception):
+    """A response had begun when its process was killed. The load balancer does not retry such a request."""
+
+
+class Browser:
+    """Requests pages of instance.py, each under a new path, so that the access log tells who responded."""
+
+    def __init__(self, access_log: Path) -> None:
+        self.access_log = access_log
+        self.pages = itertools.count()
+        # The processes that were killed on purpose so far.
+        self.killed: set[int] = set()
+
+    def get(self, address: str) -> None:
+        path = f"/{next(self.pages)}"
+        try:
+            status, body = http_get(address, path)
+        # The load balancer closes the connection, often before it has forwarded the response's headers.
+        except (http.client.IncompleteRead, http.client.RemoteDisconnected) as error:
+            responders = re.findall(rf"^{path} (\d+)$", self.access_log.read_text(), re.MULTILINE)
+            if responders and int(responders[-1]) in self.killed:
+                raise CutOffByKill from error
+            raise
+        if status != 200:
+            raise OSError(f"status {status}: {body}")
+
+
 class Traffic:
     """Sends requests one after the other, and records those that fail."""
 
     def __init__(self, request: Callable[[], object]) -> None:
-        self.request, self.served = request, 0
+        self.request = request
+        self.served = self.cut_off = 0
         self.failures: list[Failure] = []
         self.stopping = threading.Event()
         self.thread = threading.Thread(target=self.run, daemon=True)
@@ -53,6 +83,8 @@ class Traffic:
             try:
                 self.request()
                 self.served += 1
+            except CutOffByKill:
+                self.cut_off += 1
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(Failure(time.monotonic(), repr(error)))
 
@@ -69,7 +101,9 @@ class Scene:
         self.cache = Service(deployment, "cache", recipe).start()
         starts = self.sandbox.dir / "starts"
         starts.mkdir()
-        command = json.dumps([sys.executable, str(HERE / "instance.py"), str(starts)])
+        access_log = self.sandbox.dir / "access.log"
+        self.browser = Browser(access_log)
+        command = json.dumps([sys.executable, str(HERE / "instance.py"), str(starts), str(access_log)])
         file = self.sandbox.write("web.toml", WEB.format(command=command))
         self.sandbox.output("service", "apply", file, "--wait")
         self.listeners = [free_address(), free_address()]
@@ -88,11 +122,9 @@ class Scene:
     def get(self) -> None:
         """Like a browser, tries the second address if the first refuses the connection."""
         try:
-            status, body = http_get(self.listeners[0], "/")
+            self.browser.get(self.listeners[0])
         except ConnectionRefusedError:
-            status, body = http_get(self.listeners[1], "/")
-        if status != 200:
-            raise OSError(f"status {status}: {body}")
+            self.browser.get(self.listeners[1])
 
     def write(self) -> None:
         key = next(self.keys)
@@ -112,6 +144,7 @@ class Scene:
         homes = self.sandbox.instances_dir(host).iterdir()
         before = self.web_processes()
         home = next(home for home in homes if before.intersection(processes(home)))
+        self.browser.killed.update(processes(home))
         send(home, signal.SIGKILL)
         until("it runs again", lambda: self.web_processes() - before)
 
@@ -175,6 +208,7 @@ def run(deployment: Deployment, recipe: str, outage_s: float) -> list[str]:
         traffic.stop()
         print(f"{name + ' requests:':16} {traffic.served} served, {len(traffic.failures)} failed")
         problems += [f"{name}, {failure.at - began:.1f} s: {failure.text}" for failure in traffic.failures]
+    print(f"{'cut off:':16} {scene.traffic['web'].cut_off} in flight on a killed web instance")
     if scene.client:
         scene.client.close()
     lost = lost_writes(lambda: Redis(scene.cache.address()), scene.acknowledged)
