@@ -146,17 +146,56 @@ test-compat: deps-test released-programs ## check that the data, names and clien
 test-manual: deps-test test-binary ## run the commands of the README's tour and of five pages of the manual
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
-test-integration: ## run the suites that take many minutes, and list what was skipped
-	@scripts/list-skips.sh $(MAKE) --no-print-directory test-long test-rustdoc demo-elastic test-operations test-upgrade test-install test-systemd test-etcd-programs \
-	test-monitoring test-console test-recipes test-kubernetes test-failover test-chaos-secure test-chaos-entities test-chaos-archive test-sim-archive
+test-integration: ## run the parts of the long suites that have not passed on this tree: [PARTS="a b"] [FORCE=1] [LIST=1]
+	@scripts/test-integration.py $(if $(filter 1,$(FORCE)),--force) $(if $(filter 1,$(LIST)),--list) $(PARTS)
+
+# The parts of test-integration, in order. Each must fit in an hour on two slow cores, with what it builds after `build`.
+part-build: deps-test test-binary
+part-demos: test-demos
+part-long: test-long
+part-rustdoc: test-rustdoc
+part-chaos: test-chaos-secure test-chaos-entities test-chaos-archive test-sim-archive
+part-operations: ; $(MAKE) test-operations MODULES="test_access test_etcd_clients test_restores test_runbooks"
+part-certificates: ; $(MAKE) test-operations MODULES=test_certificates
+part-programs: test-etcd-programs test-monitoring
+part-console: test-console
+part-redis: ; $(MAKE) test-recipes MODULES="test_redis test_redis_hooks"
+part-redis-sharded: ; $(MAKE) test-recipes MODULES="test_redis_cluster test_redis_sentinel"
+part-postgres: ; $(MAKE) test-recipes MODULES="test_postgres test_postgres_settings"
+part-postgres-faults: ; $(MAKE) test-recipes MODULES="test_postgres_faults test_postgres_recovery"
+part-mariadb: ; $(MAKE) test-recipes MODULES=test_mariadb
+part-recipe-rules: ; $(MAKE) test-recipes MODULES=test_rules
+part-recipe-upgrades: ; $(MAKE) test-recipes MODULES=test_released
+part-failover: test-failover
+part-kubernetes: test-kubernetes
+part-systemd: test-systemd
+part-upgrade-3b18888: ; $(MAKE) test-upgrade RELEASES=3b18888
+part-upgrade-7c20a0b: ; $(MAKE) test-upgrade RELEASES=7c20a0b
+part-upgrade-a3f745fc: ; $(MAKE) test-upgrade RELEASES=a3f745fc
+part-install-packages: ; $(MAKE) test-install STEPS="tarball deb lintian"
+# These steps do not need the optimised binary.
+part-install-clients: deps-test test-binary ; scripts/test-install.sh $(DEV)/holdfast python cargo-package
+part-install-cargo: test-binary ; scripts/test-install.sh $(DEV)/holdfast cargo-install
+
+# The arguments of unittest for MODULES of a directory, or for all of them.
+unittest_modules = -v $(if $(FILTER),-k $(FILTER)) $(or $(MODULES),$(basename $(notdir $(wildcard $(1)/test_*.py))))
+
+test-demos: OUTAGE = 40
+# Those that use the test profile come first, because the last build wins.
+test-demos: test-examples demo-elastic demo demo-outage demo-redis ## run every demo and example of the manual
+
+test-examples: deps-test test-binary ## run the examples that no other suite runs, and check that none is left out: [FILTER=name]
+	$(TEST_BUILD) --example cluster
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/manual:tests/integration:tests/integration/recipes:tests/integration/demos \
+	python3 -m unittest $(call unittest_modules,tests/integration/demos) test_inventory
 
 test-rustdoc: deps ## build the documentation of all crates, and fail on a warning
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
-test-operations: test-binary ## repeat and combine renewals, restores, restarts and runbooks: [FILTER=name]
+test-operations: test-binary ## repeat and combine renewals, restores, restarts and runbooks: [MODULES="a b"] [FILTER=name]
 	@scripts/install-deps.sh test
-	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
-	python3 -m unittest discover -v -s tests/integration/operations $(if $(FILTER),-k $(FILTER))
+	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/operations \
+	python3 -m unittest $(call unittest_modules,tests/integration/operations)
 
 test-etcd-programs: test-binary ## run kube-apiserver and Patroni on three controllers and kill the leader
 	@scripts/install-deps.sh integration
@@ -175,23 +214,23 @@ test-failover: test-binary ## fail over the Redis, PostgreSQL and MariaDB recipe
 	@scripts/install-deps.sh chaos recipes databases
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen:tests/compat python3 -m unittest discover -v -s jepsen/failover/tests
 
-test-recipes: test-binary ## run the built-in and the released recipes with real databases: [FILTER=name]
+test-recipes: test-binary ## run the built-in and the released recipes with real databases: [MODULES="a b"] [FILTER=name]
 	@scripts/install-deps.sh test recipes databases
-	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration \
-	python3 -m unittest discover -v -s tests/integration/recipes $(if $(FILTER),-k $(FILTER))
+	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast \
+	PYTHONPATH=tests/compat:tests/integration:tests/integration/recipes python3 -m unittest $(call unittest_modules,tests/integration/recipes)
 
 test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
 	$(TEST_BUILD) --bin holdfast --bin kubernetes-conformance
 	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
 
-test-upgrade: deps-test test-binary ## upgrade a cluster from each release under load; builds each release once
+test-upgrade: deps-test test-binary ## upgrade a cluster from each release under load; builds each release once: [RELEASES="a b"]
 	@scripts/install-deps.sh redis
-	scripts/test-upgrade.sh $(DEV)/holdfast
+	scripts/test-upgrade.sh $(DEV)/holdfast $(RELEASES)
 
-test-install: deps-test build ## install from the packages, git and wheels outside the checkout
+test-install: deps-test build ## install from the packages, git and wheels outside the checkout: [STEPS="a b"]
 	@scripts/install-deps.sh packages
-	scripts/test-install.sh $(BIN)
+	scripts/test-install.sh $(BIN) $(STEPS)
 
 test-systemd: test-binary ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root
 	@[ "$$(id -u):$$(uname -m)" != 0:x86_64 ] || scripts/install-deps.sh systemd
