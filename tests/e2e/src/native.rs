@@ -78,21 +78,48 @@ pub async fn leader(client: &Client, partition: PartitionId) -> Result<NodeId> {
     Ok(leadership(client, partition).await?.node)
 }
 
-/// Runs a scenario that needs the leaders to stay where they are. If it returns an error and a leader has changed
-/// in the meantime, it runs again.
+/// Whether any partition has had an election or a transfer since the [`leaderships`] of all were `before`.
+pub async fn leaders_changed(client: &Client, before: &[Leadership]) -> Result<bool> {
+    // A node that has been paused may still take itself for the leader. This call begins with a linearizable read.
+    for partition in client.map().await?.partitions {
+        client.check_consistency(PartitionId(partition.id)).await?;
+    }
+    Ok(leaderships(client, &[]).await? != before)
+}
+
+/// Runs a scenario that needs the leaders to stay where they are, as one round of [`until_conclusive`]. Returns `None`
+/// in place of its error if a leader has changed in the meantime.
+pub async fn unless_leaders_change<T>(
+    client: &Client,
+    scenario: impl Future<Output = Result<T>>,
+) -> Result<Option<T>> {
+    let before = leaderships(client, &[]).await?;
+    match scenario.await {
+        Err(error) if leaders_changed(client, &before).await? => {
+            eprintln!("a leader has changed, so this failure is inconclusive: {error:#}");
+            Ok(None)
+        }
+        outcome => outcome.map(Some),
+    }
+}
+
+/// Repeats a scenario for as long as [a change of leader](unless_leaders_change) can explain its error.
 pub async fn with_stable_leaders<T>(
     client: &Client,
     mut scenario: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
+    let round = async || unless_leaders_change(client, scenario()).await;
+    until_conclusive("no leader changes during the scenario", round).await
+}
+
+/// Like [`with_stable_leaders`], for a scenario that cannot run twice on one cluster. Each round gets three new controllers.
+pub async fn on_stable_cluster(
+    partitions: u32,
+    scenario: impl AsyncFn(&Cluster) -> Result<()>,
+) -> Result<()> {
     until_conclusive("no leader changes during the scenario", async || {
-        let before = leaderships(client, &[]).await?;
-        match scenario().await {
-            Err(error) if leaderships(client, &[]).await? != before => {
-                eprintln!("a leader has changed, so this failure is inconclusive: {error:#}");
-                Ok(None)
-            }
-            outcome => outcome.map(Some),
-        }
+        let cluster = Cluster::start(3, partitions).await?;
+        unless_leaders_change(&client(&cluster)?, scenario(&cluster)).await
     })
     .await
 }

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use e2e::Cluster;
+use e2e::native::on_stable_cluster;
 use tokio::io::AsyncBufReadExt;
 
 /// The defaults of 2 s and 5 s are too short for a busy machine.
@@ -55,50 +56,53 @@ fn etcdctl_lines(cluster: &Cluster, args: &[&str], input: &str, lines: usize) ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_works_unchanged() -> Result<()> {
-    let cluster = Cluster::start(3, 2).await?;
-    ensure!(etcdctl(&cluster, 0, &["put", "greeting", "hello"])?.trim() == "OK");
-    ensure!(etcdctl(&cluster, 1, &["get", "greeting", "--print-value-only"])?.trim() == "hello");
-    ensure!(etcdctl(&cluster, 2, &["get", "--prefix", "greet", "--keys-only"])?.contains("greeting"));
-    ensure!(etcdctl(&cluster, 2, &["del", "greeting"])?.trim() == "1");
-    let granted = etcdctl(&cluster, 0, &["lease", "grant", "60"])?;
+    on_stable_cluster(2, async |cluster| check_etcdctl(cluster)).await
+}
+
+fn check_etcdctl(cluster: &Cluster) -> Result<()> {
+    ensure!(etcdctl(cluster, 0, &["put", "greeting", "hello"])?.trim() == "OK");
+    ensure!(etcdctl(cluster, 1, &["get", "greeting", "--print-value-only"])?.trim() == "hello");
+    ensure!(etcdctl(cluster, 2, &["get", "--prefix", "greet", "--keys-only"])?.contains("greeting"));
+    ensure!(etcdctl(cluster, 2, &["del", "greeting"])?.trim() == "1");
+    let granted = etcdctl(cluster, 0, &["lease", "grant", "60"])?;
     let id = granted
         .split_whitespace()
         .nth(1)
         .context("no lease id")?
         .to_string();
-    etcdctl(&cluster, 1, &["put", "leased", "v", "--lease", &id])?;
-    ensure!(etcdctl(&cluster, 2, &["lease", "timetolive", &id, "--keys"])?.contains("leased"));
-    ensure!(etcdctl(&cluster, 2, &["lease", "list"])?.contains(&id));
-    ensure!(etcdctl(&cluster, 0, &["lease", "keep-alive", "--once", &id])?.contains("keepalived"));
-    etcdctl(&cluster, 1, &["lease", "revoke", &id])?;
-    ensure!(etcdctl(&cluster, 0, &["get", "leased"])?.is_empty());
-    let members = etcdctl(&cluster, 0, &["member", "list"])?;
+    etcdctl(cluster, 1, &["put", "leased", "v", "--lease", &id])?;
+    ensure!(etcdctl(cluster, 2, &["lease", "timetolive", &id, "--keys"])?.contains("leased"));
+    ensure!(etcdctl(cluster, 2, &["lease", "list"])?.contains(&id));
+    ensure!(etcdctl(cluster, 0, &["lease", "keep-alive", "--once", &id])?.contains("keepalived"));
+    etcdctl(cluster, 1, &["lease", "revoke", &id])?;
+    ensure!(etcdctl(cluster, 0, &["get", "leased"])?.is_empty());
+    let members = etcdctl(cluster, 0, &["member", "list"])?;
     ensure!(members.lines().count() == 3, "{members}");
-    let status = etcdctl(&cluster, 1, &["endpoint", "status"])?;
+    let status = etcdctl(cluster, 1, &["endpoint", "status"])?;
     ensure!(status.contains(&cluster.nodes[1].client), "{status}");
-    etcdctl(&cluster, 1, &["endpoint", "health"])?;
-    etcdctl(&cluster, 1, &["endpoint", "hashkv"])?;
-    etcdctl(&cluster, 1, &["alarm", "list"])?;
-    etcdctl(&cluster, 1, &["defrag"])?;
-    let locked = etcdctl(&cluster, 2, &["lock", "mutex", "echo", "inside"])?;
+    etcdctl(cluster, 1, &["endpoint", "health"])?;
+    etcdctl(cluster, 1, &["endpoint", "hashkv"])?;
+    etcdctl(cluster, 1, &["alarm", "list"])?;
+    etcdctl(cluster, 1, &["defrag"])?;
+    let locked = etcdctl(cluster, 2, &["lock", "mutex", "echo", "inside"])?;
     ensure!(locked.contains("inside"), "{locked}");
     let script = "version(\"swapped\") = \"0\"\n\nput swapped first\nget swapped\n\nget swapped\n\n";
-    let txn_output = etcdctl_lines(&cluster, &["txn"], script, 6)?;
+    let txn_output = etcdctl_lines(cluster, &["txn"], script, 6)?;
     ensure!(
         txn_output == ["SUCCESS", "", "OK", "", "swapped", "first"],
         "{txn_output:?}"
     );
-    let events = etcdctl_lines(&cluster, &["watch", "swapped", "--rev", "1"], "", 3)?;
+    let events = etcdctl_lines(cluster, &["watch", "swapped", "--rev", "1"], "", 3)?;
     ensure!(events == ["PUT", "swapped", "first"], "{events:?}");
-    let elected = etcdctl_lines(&cluster, &["elect", "captain", "me"], "", 2)?;
+    let elected = etcdctl_lines(cluster, &["elect", "captain", "me"], "", 2)?;
     ensure!(
         elected.len() == 2 && elected[0].starts_with("captain/") && elected[1] == "me",
         "{elected:?}"
     );
-    let revision = etcdctl(&cluster, 0, &["get", "greeting", "-w", "json"])?;
+    let revision = etcdctl(cluster, 0, &["get", "greeting", "-w", "json"])?;
     let revision: serde_json::Value = serde_json::from_str(&revision)?;
     etcdctl(
-        &cluster,
+        cluster,
         0,
         &["compact", &revision["header"]["revision"].to_string()],
     )?;
@@ -161,7 +165,6 @@ fn run_script(python: &mut Command, script: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_etcd3_works_unchanged() -> Result<()> {
-    let cluster = Cluster::start(3, 2).await?;
     let interpreter = python(
         &[
             "etcd3==0.12.0",
@@ -172,7 +175,8 @@ async fn python_etcd3_works_unchanged() -> Result<()> {
         ],
         "etcd3",
     )?;
-    run_python(&interpreter, "clients/python/tests/etcd3_check.py", &cluster)
+    let script = "clients/python/tests/etcd3_check.py";
+    on_stable_cluster(2, async |cluster| run_python(&interpreter, script, cluster)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,15 +38,9 @@ impl Servers {
         until_conclusive("the comparison runs without an election", async || {
             let mut servers = Servers::start().await?;
             let api = native::client(&servers.cluster)?;
-            let before = native::leaderships(&api, &[]).await?;
-            if let Err(error) = comparison(&mut servers).await {
-                if native::leaderships(&api, &[]).await? == before {
-                    return Err(error);
-                }
-                eprintln!("a leader has changed, so this failure is inconclusive: {error:#}");
-                return servers.finish().await.map(|()| None);
-            }
-            servers.finish().await.map(Some)
+            let outcome = native::unless_leaders_change(&api, comparison(&mut servers)).await?;
+            servers.finish().await?;
+            Ok(outcome)
         })
         .await
     }

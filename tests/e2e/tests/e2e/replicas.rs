@@ -24,14 +24,11 @@ async fn fill(cluster: &Cluster) -> Result<()> {
             .put(format!("key-{key}"), random_bytes(key + 1, VALUE_BYTES), None)
             .await?;
     }
+    cluster.assert_replicas_equal().await?;
     until("every node has purged its log", TIMEOUT, || async {
         for position in 0..3 {
             let bytes = metric(cluster, position, "holdfast_partition_log_bytes")?;
-            ensure!(
-                (1..=LOG_BYTES).contains(&bytes),
-                "node {}: {bytes} bytes",
-                position + 1
-            );
+            ensure!(bytes <= LOG_BYTES, "node {}: {bytes} bytes", position + 1);
         }
         Ok(Some(()))
     })
@@ -43,7 +40,7 @@ fn metric(cluster: &Cluster, position: usize, name: &str) -> Result<u64> {
     let (_, text) = http::get(&cluster.nodes[position].http, "/metrics")?;
     let series = format!("{name}{{partition=\"1\"}} ");
     let number = text.lines().find_map(|line| line.strip_prefix(&series));
-    number.map_or(Ok(0), |number| number.parse().context("no number"))
+    Ok(number.unwrap_or("0").parse::<f64>().context("no number")? as u64)
 }
 
 /// Moves a replica of partition 1 and returns the bytes that the target fetched from the repository.

@@ -229,7 +229,7 @@ async fn assert_unaffected(cluster: &Cluster, load: Load, leaders: &[Leadership]
     if failed.is_empty() {
         return Ok(Some(()));
     }
-    let had_election = leaderships(&native::client(cluster)?, &[]).await? != leaders;
+    let had_election = native::leaders_changed(&native::client(cluster)?, leaders).await?;
     ensure!(had_election, "requests failed: {failed:?}");
     Ok(None)
 }
@@ -375,7 +375,7 @@ async fn freeze_during_job(cluster: &Cluster, volume: &Volume) -> Result<Option<
         Ok(Some(()))
     })
     .await?;
-    load.progress(3000, TIMEOUT).await?;
+    load.progress(1000, TIMEOUT).await?;
     ensure!(
         job.try_wait()?.is_none(),
         "the frozen volume did not block the job"

@@ -100,7 +100,10 @@ async fn retries_get_the_original_responses_after_failovers() -> Result<()> {
     };
     let before = transfer_leader(&api, two, NodeId(1)).await?;
     let first = writes.send(&cluster, 1, NodeId(2)).await?;
-    assert_ne!(leadership(&api, two).await?, before, "the leader was not moved");
+    until("the leader has moved", TIMEOUT, || async {
+        Ok((leadership(&api, two).await? != before).then_some(()))
+    })
+    .await?;
 
     // Another client changes the map, and leaders move, both by transfer and by SIGKILL.
     api.put_namespace(NewNamespace::named("other")).await?;
@@ -144,7 +147,7 @@ async fn retry_completes_a_failed_leader_transfer() -> Result<()> {
     .await
 }
 
-/// Returns `None` if the leader has changed unexpectedly. A defect would change it in every round.
+/// Returns `None` if the leader is not where it should be. An election causes that in some rounds, and a defect in all.
 async fn fail_and_retry_transfer(cluster: &mut Cluster) -> Result<Option<()>> {
     let api = client(cluster)?;
     let partition = PartitionId(1);
@@ -172,14 +175,12 @@ async fn fail_and_retry_transfer(cluster: &mut Cluster) -> Result<Option<()>> {
     };
     cluster.kill(2)?;
     // After this, no node takes the target for the leader.
-    let before = transfer_leader(&api, partition, NodeId(1)).await?;
+    transfer_leader(&api, partition, NodeId(1)).await?;
     let first = transfer(&cluster.nodes[0].client).await;
     ensure!(first.is_err(), "leadership moved to a dead node: {first:?}");
     cluster.start_node(2)?;
     assert_eq!(repeat_transfer(&cluster.nodes[1].client).await?, target);
-    let after = leadership(&api, partition).await?;
-    assert_ne!(after, before, "the retry did not move the leader");
-    if after.node != target {
+    if leader(&api, partition).await? != target {
         return Ok(None);
     }
     // After a later transfer, a retry returns the original response and does not move the leader.

@@ -76,17 +76,20 @@ fn assert_traced(cluster: &Cluster, taken: &Value) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_snapshot_is_incremental_and_both_verify() -> Result<()> {
-    let cluster = Cluster::start(3, 8).await?;
+    native::on_stable_cluster(8, take_two_snapshots).await
+}
+
+async fn take_two_snapshots(cluster: &Cluster) -> Result<()> {
     // Only the same node can reuse files, and a node is passed over once it has become the leader.
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    put(&cluster, 0..400).await?;
+    put(cluster, 0..400).await?;
     let taken = cluster.json(0, &CREATE)?;
     // Logs are written in the background.
-    let is_traced = || async { assert_traced(&cluster, &taken).map(Some) };
+    let is_traced = || async { assert_traced(cluster, &taken).map(Some) };
     until("the job is in the logs", TIMEOUT, is_traced).await?;
     let (first, all) = assert_job_succeeded(&taken, 9)?;
     ensure!(all > 400 * VALUE_BYTES as u64, "{all} bytes");
-    put(&cluster, 0..4).await?;
+    put(cluster, 0..4).await?;
     let (second, sent) = assert_job_succeeded(&cluster.json(1, &CREATE)?, 9)?;
     ensure!(
         second > first && sent * 100 < all * 15,

@@ -6,7 +6,7 @@ mod operations;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, native, until};
+use e2e::{Cluster, native, until, until_conclusive};
 use holdfast_client::PartitionId;
 use holdfast_tls::{Tls, TlsFiles};
 use http_body_util::{BodyExt, Full};
@@ -117,10 +117,17 @@ async fn assert_phases(collector: &Collector, propose: &Span) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_traced_through_forwarding_commit_and_apply() -> Result<()> {
-    let (cluster, collector) = start(1).await?;
-    let leader = native::leader(&native::client(&cluster)?, PartitionId(1))
-        .await?
-        .0;
+    until_conclusive("the requests are traced without an election", async || {
+        let (cluster, collector) = start(1).await?;
+        let api = native::client(&cluster)?;
+        native::unless_leaders_change(&api, check_forwarded_requests(&cluster, &collector)).await
+    })
+    .await
+}
+
+/// What an election could change is checked with `ensure!`, because a panic would rule out another round.
+async fn check_forwarded_requests(cluster: &Cluster, collector: &Collector) -> Result<()> {
+    let leader = native::leader(&native::client(cluster)?, PartitionId(1)).await?.0;
     let follower = leader as usize % 3;
     let parent = traceparent(1);
     let metadata = [
@@ -128,11 +135,11 @@ async fn a_write_is_traced_through_forwarding_commit_and_apply() -> Result<()> {
         ("tracestate", "vendor=7"),
         ("x-request-id", "order-17"),
     ];
-    let mut client = etcd(&cluster, follower, &metadata).await?;
+    let mut client = etcd(cluster, follower, &metadata).await?;
     client.put("private-key", "private-value", None).await?;
     client.get("private-key", None).await?;
 
-    let put = continued(&collector, "etcdserverpb.KV/Put", 1).await?;
+    let put = continued(collector, "etcdserverpb.KV/Put", 1).await?;
     assert_eq!(put.node(), (follower + 1).to_string());
     assert_eq!(
         [put.get("holdfast.request.id"), put.get("rpc.grpc.status_code")],
@@ -146,36 +153,40 @@ async fn a_write_is_traced_through_forwarding_commit_and_apply() -> Result<()> {
     let forward = collector.child(&put, "peer.request").await?;
     let served = collector.child(&forward, "peer.serve").await?;
     let propose = collector.child(&served, "raft.propose").await?;
-    assert_eq!((forward.node(), propose.node()), (put.node(), leader.to_string()));
+    assert_eq!(forward.node(), put.node());
+    ensure!(propose.node() == leader.to_string(), "{propose:?}");
     assert_eq!(
         [&put.otlp.trace_state, &propose.otlp.trace_state],
         ["vendor=7"; 2]
     );
-    assert_phases(&collector, &propose).await?;
+    assert_phases(collector, &propose).await?;
     assert_eq!(
         collector.child(&put, "raft.wait_applied").await?.node(),
         put.node()
     );
-    let range = continued(&collector, "etcdserverpb.KV/Range", 1).await?;
+    let range = continued(collector, "etcdserverpb.KV/Range", 1).await?;
     let read_index = collector.child(&range, "raft.read_index").await?;
-    assert_eq!(read_index.get("holdfast.peer.node"), leader.to_string());
+    ensure!(
+        read_index.get("holdfast.peer.node") == leader.to_string(),
+        "{read_index:?}"
+    );
 
     let unknown_lease = etcd_client::PutOptions::new().with_lease(404);
-    let mut client = etcd(&cluster, follower, &[("traceparent", &traceparent(2))]).await?;
+    let mut client = etcd(cluster, follower, &[("traceparent", &traceparent(2))]).await?;
     assert!(client.put("private-key", "", Some(unknown_lease)).await.is_err());
-    let refused = continued(&collector, "etcdserverpb.KV/Put", 2).await?;
-    assert_eq!(
-        (&*refused.get("rpc.grpc.status_code"), refused.is_error()),
-        ("5", false)
+    let refused = continued(collector, "etcdserverpb.KV/Put", 2).await?;
+    ensure!(
+        refused.get("rpc.grpc.status_code") == "5" && !refused.is_error(),
+        "{refused:?}"
     );
     post(
-        &cluster,
+        cluster,
         &[("traceparent", &traceparent(3))],
         "/v3/kv/put",
         r#"{"key": "YQ=="}"#,
     )
     .await?;
-    continued(&collector, "etcdserverpb.KV/Put", 3).await?;
+    continued(collector, "etcdserverpb.KV/Put", 3).await?;
 
     assert!(!collector.contains("private") && !collector.contains(API_KEY.1));
     let sampled = [1, 2, 3].map(trace_id);
