@@ -122,7 +122,7 @@ test-binaries: deps
 	$(TEST_BUILD) --lib --bins --examples --tests
 
 released-programs: deps
-	$(TEST_BUILD) --bin holdfast --bin released-client --bin released-entities
+	$(TEST_BUILD) --bin holdfast --bin released-client --bin released-entities --bin released-durable
 
 chaos-programs: deps
 	$(TEST_BUILD) --bin holdfast --bin jepsen --lib
@@ -140,8 +140,8 @@ test-long: deps-test ## run the Rust tests that need minutes of CPU time: crash 
 	scripts/test-rust.sh long
 
 test-compat: deps-test released-programs ## check that the data, names and client programs of the releases still work
-	@scripts/install-deps.sh redis
-	HOLDFAST_BIN=$(DEV)/holdfast python3 -m unittest discover -s tests/compat
+	@scripts/install-deps.sh recipes
+	cd tests/compat && printf '%s\n' test_*.py | HOLDFAST_BIN=$(abspath $(DEV))/holdfast xargs -n 1 -P $(JOBS) python3 -m unittest
 
 test-manual: deps-test test-binary ## run the commands of the README's tour and of five pages of the manual
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual

@@ -2,12 +2,13 @@
 # Upgrades a running cluster from each released commit to BINARY, under load (tests/compat/upgrade.py).
 # Usage: scripts/test-upgrade.sh BINARY [RELEASE...]
 # A release is built once and cached beside Cargo's target directory. HOLDFAST_OLDER names one prebuilt binary instead.
+# The upgrade from a3f745fc uses TLS. HOLDFAST_UPGRADE_TLS=1 or 0 overrides that; 3b18888 and 7c20a0b lack its join tokens.
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
 current=$(realpath -e "${1:?usage: scripts/test-upgrade.sh BINARY [RELEASE...]}")
 shift
-[ $# -gt 0 ] || set -- 3b18888 7c20a0b
+[ $# -gt 0 ] || set -- 3b18888 7c20a0b a3f745fc
 releases=$(realpath -m "$(dirname "${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}")/releases")
 export PATH="$HOME/.cargo/bin:$PATH"
 
@@ -47,6 +48,8 @@ if [ -n "${HOLDFAST_OLDER:-}" ]; then
 else
     for release in "$@"; do
         [ -x "$releases/$release/holdfast" ] || build_release "$release"
-        upgrade "$releases/$release/holdfast"
+        tls=1
+        [[ $release != 3b18888 && $release != 7c20a0b ]] || tls=0
+        HOLDFAST_UPGRADE_TLS=${HOLDFAST_UPGRADE_TLS:-$tls} upgrade "$releases/$release/holdfast"
     done
 fi

@@ -1,6 +1,9 @@
 """What runs on the test clusters: the released Redis recipe and the released entity programs."""
 
+import atexit
 import contextlib
+import fcntl
+import functools
 import http.client
 import json
 import os
@@ -8,13 +11,14 @@ import random
 import shutil
 import signal
 import subprocess
+import tempfile
 from pathlib import Path
 
 import fixture
 from harness import DEADLINE, GOLDEN, HERE, Process, Sandbox, binary, free_address, until
+from wire import Channel
 
 ROOT = HERE.parents[1]
-SDK_ARCHIVE = GOLDEN / "7c20a0b/python-sdk.tar.xz"
 SDK_SOURCES = ["clients/python/generate.py", "clients/python/holdfast", "proto/holdfast/v1"]
 PASSWORD = "the password of Redis"
 
@@ -29,6 +33,14 @@ def http_post(address, path, body, headers=None):
         connection.close()
 
 
+@contextlib.contextmanager
+def exclusive(archive):
+    """Serializes the runs of a fixture's agents. They find their processes by ids that all copies share."""
+    with open(Path(tempfile.gettempdir(), f"holdfast-compat-{archive.name.split('.')[0]}.lock"), "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def free_port():
     return int(free_address().split(":")[1])
 
@@ -40,6 +52,9 @@ class Hosts(Sandbox):
         super().__init__(program, directory)
         self.network = f"127.{random.randrange(100, 255)}.{random.randrange(255)}"
         self.agents = []
+        # Set by `SecuredHosts`: the variables of a client, and the TLS context for a load balancer.
+        self.credentials = {}
+        self.https = None
 
     def __exit__(self, *failure):
         for process in self.processes:
@@ -49,6 +64,12 @@ class Hosts(Sandbox):
 
     def run(self, *arguments, **options):
         return super().run("--timeout", f"{DEADLINE - 10}s", *arguments, **options)
+
+    def channel(self, controller):
+        return Channel(controller.client)
+
+    def start_balancer(self, name, *arguments):
+        return self.spawn(name, "lb", "--data-dir", name, *arguments)
 
     def start_agent(self, name, *extra):
         address = f"{self.network}.{len(self.agents) + 1}"
@@ -106,11 +127,25 @@ def redis_recipe(port, listener=None):
     return text
 
 
-def start_redis(sandbox, listener=None, extra=""):
-    """Runs the recipe as service `cache`, which needs three hosts and a keyring."""
+def built_in_redis_recipe(port, listener):
+    """Like `redis_recipe`, for the recipe that is built in since release a3f745fc."""
+    return f"""
+        name = "cache"
+        [components.redis]
+        recipe = "redis"
+        password = "redis-password"
+        ports = {{ redis = {port} }}
+        listeners = [{{ tcp = "{listener}", role = "primary" }}]
+        update = {{ bake = "100ms" }}
+        placement = {{ host_grace = "1h" }}
+        roles = {{ period = "500ms", timeout = "30s", failover_after = "1m" }}
+        """
+
+
+def start_redis(sandbox, listener=None, recipe=redis_recipe):
+    """Runs a recipe as service `cache`, which needs three hosts and a keyring."""
     sandbox.output("secret", "set", "redis-password", "--file", sandbox.write("password", PASSWORD))
-    recipe = redis_recipe(free_port(), listener) + extra
-    sandbox.output("service", "apply", sandbox.write("redis.toml", recipe), "--wait")
+    sandbox.output("service", "apply", sandbox.write("redis.toml", recipe(free_port(), listener)), "--wait")
 
 
 def redis(address, *commands):
@@ -153,29 +188,30 @@ def grpc_python():
     return python
 
 
-def released_sdk(directory):
-    """Unpacks the Python SDK of release 7c20a0b, and returns the directory to import it from."""
-    fixture.extract(SDK_ARCHIVE, directory)
-    return _with_stubs(directory)
+def sdk_archive(release):
+    return GOLDEN / release / "python-sdk.tar.xz"
 
 
-def current_sdk(directory):
-    """Copies this checkout's Python SDK, and returns the directory to import it from."""
-    for name in ["clients/python", "proto"]:
-        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns(".*", "build", "*_pb2*"))
-    return _with_stubs(directory)
-
-
-def _with_stubs(directory):
+@functools.cache
+def python_sdk(release):
+    """Returns the directory from which to import the Python SDK of a release, or the `current` one."""
+    directory = Path(tempfile.mkdtemp(prefix="holdfast-sdk-"))
+    atexit.register(shutil.rmtree, directory)
+    if release == "current":
+        generated = shutil.ignore_patterns(".*", "build", "*_pb2*")
+        for name in ["clients/python", "proto"]:
+            shutil.copytree(ROOT / name, directory / name, ignore=generated)
+    else:
+        fixture.extract(sdk_archive(release), directory)
     package = directory / "clients/python"
     subprocess.run([grpc_python(), package / "generate.py"], check=True, capture_output=True)
     return package
 
 
-def python_entities(sdk, bridge):
-    """Returns the arguments of `env` that run released_entities.py with an SDK and a `holdfast` binary."""
-    variables = [f"PYTHONPATH={sdk}", f"HOLDFAST_BIN={bridge}"]
-    return [*variables, str(grpc_python()), str(HERE / "released_entities.py")]
+def python_program(name, sdk, bridge):
+    """Returns the arguments of `env` that run a released program with an SDK and a `holdfast` binary."""
+    variables = [f"PYTHONPATH={python_sdk(sdk)}", f"HOLDFAST_BIN={bridge}"]
+    return [*variables, str(grpc_python()), str(HERE / f"released_{name}.py")]
 
 
 def built_program(name):
@@ -188,16 +224,19 @@ def entity_arguments(sandbox, program, service, mode):
     return [f"HOLDFAST_ENDPOINTS={sandbox.endpoints}", f"HOLDFAST_SERVICE={service}", *program, mode]
 
 
-def declare_application(sandbox, service):
-    """Creates an entity application whose members the test starts. A failed message is parked at once."""
-    text = f'name = "{service}"\nexternal = true\nentities = {{ shards = 8, max_attempts = 1 }}\n'
+def declare_application(sandbox, service, settings="max_attempts = 1"):
+    """Creates an entity application whose members the test starts."""
+    text = f'name = "{service}"\nexternal = true\nentities = {{ shards = 8, {settings} }}\n'
     sandbox.output("service", "apply", sandbox.write(f"{service}.toml", text))
 
 
 def start_member(sandbox, program, service, host="127.0.0.1"):
     port = free_port()
     address = [f"HOLDFAST_ADDRESS={host}", f"PORT_ENTITIES={port}"]
-    return Program(sandbox, f"member-{port}", address + entity_arguments(sandbox, program, service, "member"))
+    arguments = address + entity_arguments(sandbox, program, service, "member")
+    member = Program(sandbox, f"member-{port}", arguments)
+    member.http = f"{host}:{port}"
+    return member
 
 
 def run_entities(sandbox, program, service, mode):

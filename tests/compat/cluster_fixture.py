@@ -8,16 +8,16 @@ The restart flushes round 1 into the state's tables and blob files. Round 2 is o
 """
 
 import base64
+import copy
 import hashlib
 import json
 import signal
-import tarfile
 from unittest import mock
 
 import applications
 import fixture
 from applications import Hosts, http_post
-from harness import GOLDEN, free_address, until
+from harness import GOLDEN, Controller, free_address, until
 
 ARCHIVE = GOLDEN / "7c20a0b/fixture.tar.xz"
 NODES = ["node-1", "node-2", "node-3"]
@@ -92,20 +92,55 @@ def assert_last_round_is_only_in_the_log(directory):
 
 def assert_consistent(sandbox):
     def compared():
-        partitions = json.loads(sandbox.run("-o", "json", "partitions", "check").stdout or "{}").get(
-            "partitions", []
-        )
+        report = json.loads(sandbox.run("-o", "json", "partitions", "check").stdout or "{}")
+        partitions = report.get("partitions", [])
         hashes = [[replica["hash"] for replica in partition["replicas"]] for partition in partitions]
         return all(len(each) == len(sandbox.controllers) and all(each) for each in hashes) and hashes
 
     hashes = until("every replica reports a hash", compared)
-    assert [len(set(each)) for each in hashes] == [1] * (PARTITIONS + 1), f"the replicas differ: {hashes}"
+    count = len(sandbox.json("partitions", "list")["partitions"])
+    assert [len(set(each)) for each in hashes] == [1] * count, f"the replicas differ: {hashes}"
     assert not any(sandbox.dir.glob("*/quarantine")), "a replica has diverged"
 
 
 def settings(sandbox):
     repository = f"snapshots.repository=file://{sandbox.dir}/repository"
     return ["--set", repository, "--set", "auth.keyring=keyring"]
+
+
+def start_new_cluster(sandbox, network, nodes, *extra):
+    """Starts a cluster whose directories will hold neither this machine's PATH nor other tests' addresses."""
+    sandbox.network = network
+    sandbox.environment["PATH"] = "/usr/bin:/bin"
+    sandbox.output("tls", "keygen", "keyring")
+    with mock.patch("harness.free_address", lambda: free_address().replace("127.0.0", network)):
+        sandbox.cluster(nodes, PARTITIONS, *settings(sandbox), *extra)
+
+
+def reopen_controllers(sandbox, *extra):
+    """All three are at new addresses, so the others introduce themselves to the first."""
+    for name in NODES:
+        join = ["--join", sandbox.controllers[0].peer] if sandbox.controllers else []
+        sandbox.controllers.append(Controller(sandbox, name, *join, *settings(sandbox), *extra))
+    for controller in sandbox.controllers:
+        controller.wait_ready()
+    sandbox.wait_replicated(len(NODES))
+
+
+def restart_with_encryption(sandbox):
+    """The clean restart also flushes the state."""
+    for controller in sandbox.controllers:
+        assert controller.stop() == 0
+        controller.arguments += ["--set", "snapshots.encrypt=true"]
+        controller.start(sandbox.binary)
+        controller.wait_ready()
+        sandbox.wait_replicated(len(NODES))
+
+
+def cut_power(sandbox):
+    for process in sandbox.processes:
+        process.stop(signal.SIGKILL)
+    sandbox.kill_instances()
 
 
 def start_agents(sandbox):
@@ -146,12 +181,27 @@ def entities(sandbox, service="bank"):
     return found
 
 
-def contents(sandbox, history):
+def common_contents(sandbox, history):
+    """Reads what does not depend on which services run."""
     found = stable(fixture.contents(sandbox, history), [])
     for command, ignored in LISTINGS.items():
         found[command] = stable(sandbox.json(*command.split()), ignored)
     for key, command in [("roles", "auth role list"), ("bindings", "auth bindings")]:
         found[key] = [item for item in sandbox.json(*command.split())[key] if not item["builtin"]]
+    return found
+
+
+def without_revisions(expected):
+    """Returns the contents that a restored or recovered cluster has."""
+    expected = copy.deepcopy(expected)
+    for namespace in expected["namespaces"]:
+        for key in ["revision", "compact_revision", "history"]:
+            namespace.pop(key, None)
+    return expected
+
+
+def contents(sandbox, history):
+    found = common_contents(sandbox, history)
     (group,) = sandbox.json("service", "topology", "cache")["groups"]
     found["database"] = {
         "first primary": stable(group["changes"][0], ["reason"]),
@@ -167,12 +217,12 @@ def contents(sandbox, history):
     return found
 
 
-def write_large_values(sandbox, round_):
+def write_large_values(sandbox, round_, sizes=VALUE_SIZES):
     def put(key, size):
         value = (marker(round_, "large value") + f"{key} " * size)[:size]
         etcd(sandbox, "large", "kv/put", {"key": encoded(key), "value": encoded(value)})
 
-    for size in VALUE_SIZES:
+    for size in sizes:
         put(f"round-{round_}/{size}", size)
     put("overwritten", 20_000)
     put("shrunk", 20_000 if round_ == 1 else 30)
@@ -199,6 +249,21 @@ def write_access(sandbox, round_):
 
 def create_token(sandbox, name, role):
     return sandbox.output("auth", "token", "create", name, "--role", role, "--ttl", "3650d").strip()
+
+
+def assert_tokens_work(sandbox, tokens):
+    """Enables authorization, and checks the tokens of both rounds of `write_access`."""
+
+    def may_apply(token, service):
+        question = ["auth", "can-i", "apply", "services", service, "--namespace", "team-a"]
+        return sandbox.run(*question, environment={"HOLDFAST_TOKEN": token}).returncode == 0
+
+    sandbox.environment["HOLDFAST_TOKEN"] = tokens["admin"]
+    sandbox.output("auth", "enable")
+    for round_ in [tokens["1"], tokens["2"]]:
+        until("the token is allowed", lambda round_=round_: may_apply(round_["valid"], "web-1"))
+        until("its role is enforced", lambda round_=round_: not may_apply(round_["valid"], "db"))
+        assert not may_apply(round_["revoked"], "web-1"), "a revoked token is allowed"
 
 
 def write_etcd_users(sandbox):
@@ -262,15 +327,15 @@ def write_round(sandbox, program, round_):
     return write_access(sandbox, round_)
 
 
-def create_cluster(sandbox):
-    sandbox.network = NETWORK
-    sandbox.environment["PATH"] = "/usr/bin:/bin"
-    sandbox.output("tls", "keygen", "keyring")
-    with mock.patch("harness.free_address", lambda: free_address().replace("127.0.0", NETWORK)):
-        sandbox.cluster(len(NODES), PARTITIONS, *settings(sandbox))
+def create_namespaces(sandbox):
     sandbox.output("namespaces", "create", "team-a", "--quota", "64MiB", "--retain", "30d")
     sandbox.output("namespaces", "create", "team-b", "--retain-revisions", 5000)
     sandbox.output("namespaces", "create", "large", "--retain", "30d")
+
+
+def create_cluster(sandbox):
+    start_new_cluster(sandbox, NETWORK, len(NODES))
+    create_namespaces(sandbox)
     for site in sorted(set(SITES.values())):
         sandbox.output("site", "add", site, "--label", f"region={site}")
     start_agents(sandbox)
@@ -300,21 +365,16 @@ def state_files(sandbox):
     return {path: path.stat().st_size for path in files if path.suffix in [".sst", ".blob", ".log"]}
 
 
-def generate(directory, sdk):
+def generate(directory):
     """Writes the archive, and returns its tokens and its expected contents."""
     with Hosts(directory=directory) as sandbox:
-        program = applications.python_entities(sdk, sandbox.binary)
+        program = applications.python_program("entities", "7c20a0b", sandbox.binary)
         create_cluster(sandbox)
         tokens = {"admin": create_token(sandbox, "admin", "admin"), "1": write_round(sandbox, program, 1)}
         sandbox.output("service", "backup", "create", "cache", "--wait")
         expected = {"snapshot": contents(sandbox, history=False)}
         sets = {"plain": sandbox.json("snapshot", "create", "--wait", "--label", "purpose=fixture")["set"]}
-        for controller in sandbox.controllers:
-            assert controller.stop() == 0
-            controller.arguments += ["--set", "snapshots.encrypt=true"]
-            controller.start(sandbox.binary)
-            controller.wait_ready()
-            sandbox.wait_replicated(len(NODES))
+        restart_with_encryption(sandbox)
         sets["encrypted"] = sandbox.json("snapshot", "create", "--wait")["set"]
 
         flushed = state_files(sandbox)
@@ -322,13 +382,9 @@ def generate(directory, sdk):
         tokens["2"] = write_round(sandbox, program, 2)
         expected["directories"] = contents(sandbox, history=True)
         assert_consistent(sandbox)
-        for process in sandbox.processes:
-            process.stop(signal.SIGKILL)
-        sandbox.kill_instances()
+        cut_power(sandbox)
         assert state_files(sandbox) == flushed, "a state was flushed during the last round"
         assert_last_round_is_only_in_the_log(sandbox.dir)
 
-        with tarfile.open(ARCHIVE, "w:xz") as archive:
-            for name in [*NODES, *SITES, "repository", "keyring"]:
-                archive.add(sandbox.dir / name, name, filter=fixture.anonymous)
+        fixture.pack(ARCHIVE, sandbox.dir, [*NODES, *SITES, "repository", "keyring"])
         return {"tokens": tokens, "sets": sets, **expected}

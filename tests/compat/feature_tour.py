@@ -1,7 +1,5 @@
 """A second tour, of what release 7c20a0b has in addition to 3b18888. `tour.py` describes the result."""
 
-import re
-
 import applications
 from applications import free_port, http_post
 from harness import GOLDEN, free_address, http_get, until
@@ -74,7 +72,7 @@ class FeatureTour(Tour):
         self.guard()
         self.entities()
         self.routes()
-        self.metrics()
+        self.await_metrics(self.monitored.values())
         self.teardown()
         self.access()
         self.recover()
@@ -136,18 +134,11 @@ class FeatureTour(Tour):
 
         def recorded():
             for kind in ["instance", "hook"]:
-                text = self.instance_file(kind)
-                names = re.findall(r"^(?:HOLDFAST_|PORT|PRIMARY_)\w*", text, re.M)
-                self.lines.update(f"instance variable of a component's {kind} {name}" for name in names)
+                self.record_variables(kind)
             self.parse("HOLDFAST_TOPOLOGY", self.instance_file("topology"))
             return True
 
         until("the instance and its hook have run", recorded)
-
-    def instance_file(self, name):
-        text = "".join(path.read_text() for path in self.sandbox.dir.glob(f"host-*/instances/*/data/{name}"))
-        assert text.endswith(("\n", "}")), f"{name} has not been written"
-        return text
 
     def sites(self):
         self.observe("site list")
@@ -190,7 +181,7 @@ class FeatureTour(Tour):
     def entities(self):
         sandbox = self.sandbox
         applications.declare_application(sandbox, "bank")
-        program = applications.python_entities(applications.released_sdk(sandbox.dir / "sdk"), sandbox.binary)
+        program = applications.python_program("entities", "7c20a0b", sandbox.binary)
         applications.start_member(sandbox, program, "bank")
         self.record("entity call", "bank", "account/a", "deposit", 1)
         self.record("entity call", "bank", "branch/singleton", "open", '"account/child"')
@@ -252,15 +243,6 @@ class FeatureTour(Tour):
             self.lines.add(f"http client port POST {path} {status}")
             if status >= 400:
                 self.parse("POST /v1/entities", body)
-
-    def metrics(self):
-        def scraped():
-            for address in self.monitored.values():
-                self.scrape(address)
-            self.assert_recorded("metric ", "series ")
-            return True
-
-        until("the released metrics are served", scraped)
 
     def teardown(self):
         self.record("debug bundle", "--out", "bundle.tar.gz")

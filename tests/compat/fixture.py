@@ -1,6 +1,7 @@
 """Writes the fixture of release 3b18888, and reads a cluster's contents for comparison."""
 
 import hashlib
+import lzma
 import signal
 import tarfile
 
@@ -119,16 +120,26 @@ def write_services(sandbox):
     sandbox.output("job", "cancel", "team-a/queue", 3)
 
 
-def extract(path, directory):
+def extract(path, directory, keep_owners=False):
+    """Without `keep_owners`, the modes of directories are not restored either."""
     with tarfile.open(path) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extraction_filter = getattr(tarfile, "tar_filter" if keep_owners else "data_filter", None)
         archive.extractall(directory)
 
 
 def anonymous(member):
     member.uid = member.gid = member.mtime = 0
-    member.uname = member.gname = ""
+    if member.uname != "postgres":
+        member.uname = member.gname = ""
     return member
+
+
+def pack(path, directory, names):
+    """The dictionary is large, so that the files that replicas share are stored once."""
+    filters = [{"id": lzma.FILTER_LZMA2, "preset": 6, "dict_size": 128 << 20}]
+    with lzma.open(path, "w", filters=filters) as file, tarfile.open(fileobj=file, mode="w") as archive:
+        for name in names:
+            archive.add(directory / name, name, filter=anonymous)
 
 
 def generate(directory):
@@ -154,7 +165,5 @@ def generate(directory):
         controller.stop(signal.SIGKILL)
         agent.stop()
 
-        with tarfile.open(ARCHIVE, "w:xz") as archive:
-            for name in ["node-1", "host-a"]:
-                archive.add(sandbox.dir / name, name, filter=anonymous)
+        pack(ARCHIVE, sandbox.dir, ["node-1", "host-a"])
         return expected

@@ -1,10 +1,13 @@
 """Regenerates golden/RELEASE from that release's binary. Never run it against a development build.
 
-Usage: HOLDFAST_BIN=RELEASED-BINARY python3 generate.py RELEASE sdk | fixture | surface
+Usage: HOLDFAST_BIN=RELEASED-BINARY python3 generate.py RELEASE [PART...]
+
+A part is named after the file that it writes. The default is all parts of the release.
 """
 
 import json
 import lzma
+import os
 import re
 import subprocess
 import sys
@@ -12,18 +15,35 @@ import tempfile
 from pathlib import Path
 
 import applications
+import archive_fixture
 import cluster_fixture
 import fixture
+import postgres_fixture
 import surface
 from applications import ROOT, Hosts
 from feature_tour import FeatureTour
 from harness import GOLDEN, Sandbox
+from operations_tour import OperationsTour
 from tour import Tour
+
+COMMON_PARTS = ["protobuf", "command-line", "config", "services", "tour"]
+PARTS = {
+    "3b18888": COMMON_PARTS,
+    "7c20a0b": ["python-sdk", *COMMON_PARTS, "feature-tour"],
+    "a3f745fc": ["python-sdk", "recipes", *COMMON_PARTS, "feature-tour", "operations-tour"],
+}
+FIXTURES = {
+    "3b18888": {"fixture": fixture},
+    "7c20a0b": {"fixture": cluster_fixture},
+    "a3f745fc": {"fixture": archive_fixture, "postgres": postgres_fixture},
+}
+SOURCES = {"python-sdk": applications.SDK_SOURCES, "recipes": ["recipes"]}
+LATER_TOURS = {"feature-tour": FeatureTour, "operations-tour": OperationsTour}
 
 # RocksDB records the host name, and the agent records its absolute path and the boot id. Private
 # namespaces replace all three with neutral values, and take with them whatever the instances leave behind.
 NEUTRAL_DIRECTORY = Path("/srv/holdfast-fixture")
-UNSHARE = ["unshare", "--map-root-user", "--uts", "--mount", "--net", "--pid", "--fork", "--mount-proc"]
+UNSHARE = ["unshare", "--uts", "--mount", "--net", "--pid", "--fork", "--mount-proc"]
 ISOLATE = f"""
 hostname localhost
 ip link set lo up
@@ -32,7 +52,7 @@ mount -t tmpfs tmpfs {NEUTRAL_DIRECTORY.parent}
 mkdir {NEUTRAL_DIRECTORY}
 echo 00000000-0000-0000-0000-000000000000 > {NEUTRAL_DIRECTORY.parent}/boot_id
 mount --bind {NEUTRAL_DIRECTORY.parent}/boot_id /proc/sys/kernel/random/boot_id
-"$@"
+FIXTURE_IS_ISOLATED=1 "$@"
 """
 
 # Only what every tour observes is independent of timing.
@@ -40,7 +60,7 @@ TOURS = 3
 
 # What these keys hold depends on the machine's load, in a way that consecutive tours would agree on.
 UNSTABLE = re.compile(
-    r"json (rebalance \$\.(notes|moves)\[|host \w*drain \$\.utilization[.:]"
+    r"json (rebalance \$\.(notes|moves)\[|.*\.utilization[.:]"
     r"|service describe \$\.load[.:]|.*\.(positions|permits)\.)"
 )
 
@@ -58,15 +78,6 @@ def sources(release, *paths):
     ).stdout
 
 
-def write_fixture(release):
-    if release == "3b18888":
-        expected = fixture.generate(NEUTRAL_DIRECTORY)
-    else:
-        sdk = applications.released_sdk(NEUTRAL_DIRECTORY.with_name("sdk"))
-        expected = cluster_fixture.generate(NEUTRAL_DIRECTORY, sdk)
-    write(GOLDEN / release / "fixture.json", expected)
-
-
 def write_tour(path, run):
     def tour(_):
         with Hosts() as sandbox:
@@ -77,37 +88,57 @@ def write_tour(path, run):
     path.write_text("\n".join(sorted(lines - typed)) + "\n")
 
 
-def write_surface(release):
-    directory = GOLDEN / release
+def write_protobuf(release):
     with tempfile.TemporaryDirectory() as scratch:
         subprocess.run(["tar", "-x", "-C", scratch], input=sources(release, "proto"), check=True)
         definitions = surface.protobuf(Path(scratch, "proto"))
-    (directory / "protobuf.txt").write_text("\n".join(definitions) + "\n")
-    with Sandbox() as sandbox:
-        write(directory / "command-line.json", surface.command_line(sandbox))
-        write(directory / "config.json", surface.config(sandbox))
-        write(directory / "services.json", surface.service_files(sandbox, release))
-    rpcs = [line.split()[1] for line in definitions if line.startswith("rpc ")]
-    write_tour(directory / "tour.txt", lambda sandbox: Tour(sandbox).run(rpcs))
-    if release != "3b18888":
-        write_tour(directory / "feature-tour.txt", lambda sandbox: FeatureTour(sandbox).run())
+    (GOLDEN / release / "protobuf.txt").write_text("\n".join(definitions) + "\n")
 
 
-def main(release, part):
-    if part == "sdk" and release != "3b18888":
-        applications.SDK_ARCHIVE.write_bytes(lzma.compress(sources(release, *applications.SDK_SOURCES)))
-    elif part == "fixture":
-        command = [sys.executable, __file__, release, "isolated-fixture"]
-        subprocess.run([*UNSHARE, "sh", "-ec", ISOLATE, "sh", *command], check=True)
-    elif part == "isolated-fixture":
-        write_fixture(release)
-    elif part == "surface":
-        write_surface(release)
+def write_fixture(release, part):
+    """Runs this program again in private namespaces, and writes the archive there."""
+    if "FIXTURE_IS_ISOLATED" not in os.environ:
+        # Root needs no user namespace, in which the user of PostgreSQL would not exist.
+        user = ["--map-root-user"] if os.geteuid() else []
+        command = [sys.executable, __file__, release, part]
+        subprocess.run([*UNSHARE, *user, "sh", "-ec", ISOLATE, "sh", *command], check=True)
     else:
+        write(GOLDEN / release / f"{part}.json", FIXTURES[release][part].generate(NEUTRAL_DIRECTORY))
+
+
+def write_part(release, part):
+    path = GOLDEN / release / part
+    if part in FIXTURES[release]:
+        write_fixture(release, part)
+    elif part in SOURCES:
+        path.with_suffix(".tar.xz").write_bytes(lzma.compress(sources(release, *SOURCES[part])))
+    elif part == "protobuf":
+        write_protobuf(release)
+    elif part == "tour":
+        definitions = path.with_name("protobuf.txt").read_text().splitlines()
+        rpcs = [line.split()[1] for line in definitions if line.startswith("rpc ")]
+        write_tour(path.with_suffix(".txt"), lambda sandbox: Tour(sandbox).run(rpcs))
+    elif part in LATER_TOURS:
+        write_tour(path.with_suffix(".txt"), lambda sandbox: LATER_TOURS[part](sandbox).run())
+    else:
+        readers = {
+            "command-line": surface.command_line,
+            "config": surface.config,
+            "services": lambda sandbox: surface.service_files(sandbox, release),
+        }
+        with Sandbox() as sandbox:
+            write(path.with_suffix(".json"), readers[part](sandbox))
+
+
+def main(release="", *parts):
+    if release not in PARTS:
         sys.exit(__doc__)
+    known = [*PARTS[release], *FIXTURES[release]]
+    if not set(parts) <= set(known):
+        sys.exit(f"the parts of {release} are: {' '.join(known)}")
+    for part in parts or known:
+        write_part(release, part)
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3 or sys.argv[1] not in surface.RELEASES:
-        sys.exit(__doc__)
     main(*sys.argv[1:])

@@ -13,6 +13,7 @@ import random
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -142,8 +143,12 @@ def send(directory: Path, how: signal.Signals) -> list[int]:
     return found
 
 
-def http_get(address: str, path: str) -> tuple[int, str]:
-    connection = http.client.HTTPConnection(address, timeout=15)
+def http_get(address: str, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
+    connection = (
+        http.client.HTTPSConnection(address, timeout=15, context=tls)
+        if tls
+        else http.client.HTTPConnection(address, timeout=15)
+    )
     try:
         connection.request("GET", path)
         response = connection.getresponse()

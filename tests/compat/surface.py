@@ -7,16 +7,23 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import fixture
 from harness import GOLDEN, free_address
 from wire import Message
 
-RELEASES = ["3b18888", "7c20a0b"]
+RELEASES = ["3b18888", "7c20a0b", "a3f745fc"]
 
 SCALARS = (
     "- double float int64 uint64 int32 fixed64 fixed32 bool string group message bytes uint32 enum "
     "sfixed32 sfixed64 sint32 sint64"
 )
 REPEATED = 3
+
+# The secrets that the released service files name.
+SECRETS = [
+    *[f"{name}-password" for name in ["app", "db", "mariadb", "postgres", "redis"]],
+    *["tls-ca", "tls-certificate", "tls-key"],
+]
 
 # Sample values by command and flag, by flag, or else by the placeholder in the released help.
 # The default is a number.
@@ -26,13 +33,18 @@ SUBJECTS = "user:ann token:ci kubernetes:bob"
 VALUES = {
     "auth token create --ttl": "10s 90d",
     "guard override request --ttl": "10s 1h",
+    "restore --to": "2026-03-01T12:30:14 2026-03-01T12:30:14.250 2026-03-01T12:30:14+02:00 latest",
+    "service backup restore --time": "2026-03-01T12:30:14 latest",
     "site add --capacity": "3",
+    "tls token --ttl": "10s 1h 30d",
+    "tls token KIND": "agent lb controller",
     "guard check --as": f"{SUBJECTS} anonymous autoscaler",
     "--subject": SUBJECTS,
     "--valid-for": "10s 365d",
     "--interval": f"0 {DURATIONS}",
     "--keep-for": f"0 {DURATIONS}",
     "--retain": DURATIONS,
+    "--step-timeout": DURATIONS,
     "--timeout": DURATIONS,
     "--ttl": DURATIONS,
     "--quota": SIZES,
@@ -49,6 +61,7 @@ VALUES = {
     "cpu=N,mem=SIZE": "cpu=8,mem=16GiB cpu=0.5 mem=512MiB",
     "DURATION": DURATIONS,
     "ENTITY": "account/alice",
+    "FIRST-LAST": "20000-29999",
     "FORMAT": "auto pretty json",
     "FROM-UNTIL": "22:30-6 any",
     "HEX": "00000000000000ab",
@@ -56,10 +69,12 @@ VALUES = {
     "HOST:PORT,...": "127.0.0.1:1 127.0.0.1:1,127.0.0.1:2",
     "INDEX,...": "1200 5=1200 5=1200,6=7",
     "INSTANCES": "3 auto",
+    "KEY = VALUE": "instances=3",
     "KEY=VALUE": "raft.heartbeat_ms=200",
     "KIND": "controller agent user server",
     "KIND=COUNT": "gpu=2",
     "LEVEL": "error warn info debug trace",
+    "MODE": "on off",
     "NAME=ADDRESS": "a=127.0.0.1:1 a=unix:driver.sock",
     "NAME=VALUE": "zone=a",
     "OUTPUT": "table json",
@@ -67,6 +82,7 @@ VALUES = {
     "RANGE,...": "5 0-63,70",
     "SERVICE": "web team-a/web",
     "SET": "3 latest",
+    "SETTING": "on off",
     "SHELL": "bash elvish fish powershell zsh",
     "TIME": "2026-03-01T12:30",
     "URL": "backup file:///backup s3://bucket/prefix",
@@ -102,6 +118,8 @@ OPTIONAL_SECURITY_CONFIG = {
     "tls.peer_names": ["node"],
     "tracing.endpoint": "http://127.0.0.1:4",
 }
+# The same for the release that has the section `balancer`.
+OPTIONAL_RENEWAL_CONFIG = {"tls.ca_key": "tls/ca.key", "tls.lifetime_ms": 86_400_000}
 
 
 def parallel(function, items):
@@ -171,7 +189,7 @@ def command_line(sandbox, command=""):
 
     # PROGRAM follows `--`, after which --help has no effect.
     positional = [name for name in re.findall(r"^  [<\[]([A-Z_]+)[>\]]", text, re.M) if name != "PROGRAM"]
-    arguments = [samples(name) for name in positional]
+    arguments = [samples(f"{command} {name}", name) for name in positional]
     for short, long, value in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)(?: <(.*?)>)?", text, re.M):
         is_inherited = command and long in GLOBAL_FLAGS
         if long != "--help" and (value or long != "--version") and not is_inherited:
@@ -182,6 +200,9 @@ def command_line(sandbox, command=""):
     listed = re.search(r"^Commands:\n(.*?)\n\n", text, re.M | re.S)
     for name in re.findall(r"^  (\S+)", listed[1], re.M) if listed else []:
         found.update(command_line(sandbox, f"{command} {name}".strip()))
+        # The help does not list the plural aliases.
+        if not command and parses(sandbox, f"{name}s"):
+            found[f"{name}s"] = {"variables": [], "arguments": []}
     return found
 
 
@@ -196,7 +217,9 @@ def config(sandbox):
     """Returns {key: a valid value}."""
     sections = sandbox.json("config", "default")
     defaults = {f"{name}.{key}": value for name in sections for key, value in sections[name].items()}
-    return {**defaults, **OPTIONAL_CONFIG, **(OPTIONAL_SECURITY_CONFIG if "auth" in sections else {})}
+    security = OPTIONAL_SECURITY_CONFIG if "auth" in sections else {}
+    renewal = OPTIONAL_RENEWAL_CONFIG if "balancer" in sections else {}
+    return {**defaults, **OPTIONAL_CONFIG, **security, **renewal}
 
 
 def config_files(sandbox):
@@ -218,21 +241,42 @@ def service_files(sandbox, release):
         return {path.name: _applied(sandbox, path) for path in sorted((GOLDEN / release).glob("services/*"))}
     sandbox.output("tls", "keygen", "keyring")
     sandbox.cluster(1, 1, "--set", "auth.keyring=keyring")
-    for secret in ["db-password", "postgres-password", "redis-password", "tls-key"]:
+    for secret in SECRETS:
         sandbox.output("secret", "set", secret, "--generate")
+    sandbox.output("namespaces", "create", "pictures")
     for site in ["east", "west"]:
         sandbox.output("site", "add", site)
     stored = {}
     for path in sorted((GOLDEN / release).glob("services/*")):
-        # Several files have the same name, and one names a backup that does not exist.
-        text = re.sub(r'^name = ".*?"', f'name = "{path.stem}"', path.read_text(), count=1, flags=re.M)
-        text = re.sub(r"^restore_from = .*", "", text, flags=re.M)
-        stored[path.name] = _applied(sandbox, sandbox.write(path.name, text))
+        stored[path.name] = _applied(sandbox, sandbox.write(path.name, _applicable(path, path.stem)))
     sandbox.output("guard", "policy", "set", "--file", GOLDEN / release / "policy.toml")
     stored["policy.toml"] = sandbox.json("guard", "policy", "get", "production")
     sandbox.output("auth", "role", "apply", "deployer", "--file", GOLDEN / release / "role.toml")
     stored["role.toml"] = sandbox.json("auth", "role", "show", "deployer")
     return stored
+
+
+def exported_recipes(sandbox, release):
+    """Like `service_files`, which must have run, but with the release's copy of each built-in recipe."""
+    fixture.extract(GOLDEN / release / "recipes.tar.xz", sandbox.dir)
+    stored = {}
+    for path in sorted((GOLDEN / release).glob("services/*")):
+        text = _applicable(path, f"exported-{path.stem}")
+        text, count = re.subn(r'^recipe = "(?=\w)', 'recipe = "./recipes/', text, flags=re.M)
+        if count:
+            spec = _applied(sandbox, sandbox.write(path.name, text))["spec"]
+            for component in spec["components"]:
+                origin = component["spec"]["launch"]["origin"]
+                origin["recipe"] = origin["recipe"].removeprefix("./")
+            stored[path.name] = {"spec": spec}
+    return stored
+
+
+def _applicable(path, name):
+    """Several files have the same name, one names a backup that does not exist, and one a directory."""
+    text = re.sub(r'^name = ".*?"', f'name = "{name}"', path.read_text(), count=1, flags=re.M)
+    text = re.sub(r"^restore_(from|to) = .*", "", text, flags=re.M)
+    return text.replace('recipe = "../', f'recipe = "{path.parents[1]}/')
 
 
 def _applied(sandbox, path):

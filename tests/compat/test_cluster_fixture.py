@@ -1,17 +1,13 @@
 """The cluster written by release 7c20a0b opens, works, restores and recovers completely."""
 
-import copy
-import fcntl
-import tempfile
 import unittest
-from pathlib import Path
 
 import applications
 import cluster_fixture
 import fixture
 from applications import Hosts, http_post
-from cluster_fixture import NODES, encoded, etcd
-from harness import Controller, differences, golden, until
+from cluster_fixture import encoded, etcd
+from harness import differences, golden, until
 
 EXPECTED = golden("7c20a0b/fixture.json")
 
@@ -51,14 +47,9 @@ class DirectoriesTest(FixtureCase):
             cluster_fixture.assert_last_round_is_only_in_the_log(sandbox.dir)
 
     def test_cluster_opens_and_works(self):
-        # An agent finds its processes by its host's id, which all copies of the fixture share.
-        with (
-            open(Path(tempfile.gettempdir(), "holdfast-compat-fixture.lock"), "a") as lock,
-            Hosts() as sandbox,
-        ):
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with applications.exclusive(cluster_fixture.ARCHIVE), Hosts() as sandbox:
             fixture.extract(cluster_fixture.ARCHIVE, sandbox.dir)
-            self.start_controllers(sandbox)
+            cluster_fixture.reopen_controllers(sandbox)
             self.assert_contents(sandbox, EXPECTED["directories"], history=True)
             cluster_fixture.assert_consistent(sandbox)
             cluster_fixture.start_agents(sandbox)
@@ -70,15 +61,6 @@ class DirectoriesTest(FixtureCase):
             self.assert_backup_restores(sandbox)
             self.assert_credentials_work(sandbox)
             cluster_fixture.assert_consistent(sandbox)
-
-    def start_controllers(self, sandbox):
-        """All three are at new addresses, so the others introduce themselves to the first."""
-        for name in NODES:
-            join = ["--join", sandbox.controllers[0].peer] if sandbox.controllers else []
-            sandbox.controllers.append(Controller(sandbox, name, *join, *cluster_fixture.settings(sandbox)))
-        for controller in sandbox.controllers:
-            controller.wait_ready()
-        sandbox.wait_replicated(len(NODES))
 
     def assert_snapshots_verify(self, sandbox):
         for snapshot_set in EXPECTED["sets"].values():
@@ -136,26 +118,12 @@ class DirectoriesTest(FixtureCase):
             return status
 
         self.assertEqual(until("both reads end", lambda: [read("config"), read("txn/a")]), [200, 403])
-
-        def may_apply(token, service):
-            question = ["auth", "can-i", "apply", "services", service, "--namespace", "team-a"]
-            return sandbox.run(*question, environment={"HOLDFAST_TOKEN": token}).returncode == 0
-
-        sandbox.environment["HOLDFAST_TOKEN"] = EXPECTED["tokens"]["admin"]
-        sandbox.output("auth", "enable")
-        for round_ in "12":
-            tokens = EXPECTED["tokens"][round_]
-            until("the token is allowed", lambda tokens=tokens: may_apply(tokens["valid"], "web-1"))
-            until("its role is enforced", lambda tokens=tokens: not may_apply(tokens["valid"], "db"))
-            self.assertFalse(may_apply(tokens["revoked"], "web-1"))
+        cluster_fixture.assert_tokens_work(sandbox, EXPECTED["tokens"])
 
 
 class CopiesTest(FixtureCase):
     def assert_copy(self, expected, *command, rounds):
-        expected = copy.deepcopy(expected)
-        for namespace in expected["namespaces"]:
-            for key in ["revision", "compact_revision", "history"]:
-                namespace.pop(key, None)
+        expected = cluster_fixture.without_revisions(expected)
         # A copy has no shards until a member joins.
         for entity in expected["entities"].values():
             del entity["shard"]

@@ -1,13 +1,18 @@
 """Programs written against the released client libraries still run."""
 
 import subprocess
-import tempfile
 import unittest
-from pathlib import Path
 
 import applications
-from applications import built_program, run_entities
+from applications import built_program, python_program, run_entities
 from harness import DEADLINE, HERE, Sandbox, binary, until
+from invocations import Shop
+
+
+def programs_with_each_sdk(name, *releases):
+    """Returns the commands of a released program in Rust, and in Python with these SDKs and today's."""
+    python = {f"python-{sdk}": python_program(name, sdk, binary()) for sdk in [*releases, "current"]}
+    return {"rust": [built_program(f"released-{name}")], **python}
 
 
 class ReleasedClientTest(unittest.TestCase):
@@ -25,28 +30,19 @@ class ReleasedClientTest(unittest.TestCase):
 class ReleasedEntitiesTest(unittest.TestCase):
     maxDiff = None
 
-    @classmethod
-    def setUpClass(cls):
-        directory = tempfile.TemporaryDirectory(prefix="holdfast-compat-")
-        cls.addClassCleanup(directory.cleanup)
-        cls.released_sdk = applications.released_sdk(Path(directory.name, "released"))
-        cls.current_sdk = applications.current_sdk(Path(directory.name, "current"))
-
     def test_python_sdk_keeps_its_names_and_parameters(self):
         def api(sdk):
             command = [applications.grpc_python(), HERE / "python_api.py"]
-            return set(subprocess.check_output(command, env={"PYTHONPATH": sdk}, text=True).splitlines())
+            environment = {"PYTHONPATH": applications.python_sdk(sdk)}
+            return set(subprocess.check_output(command, env=environment, text=True).splitlines())
 
-        released = api(self.released_sdk)
+        released = api("7c20a0b") | api("a3f745fc")
         self.assertIn("holdfast.entity.Context.set_timer takes delay at position 2", released)
-        self.assertEqual(sorted(released - api(self.current_sdk)), [])
+        self.assertIn("holdfast.entity.Context.sleep takes seconds at position 1", released)
+        self.assertEqual(sorted(released - api("current")), [])
 
     def test_programs_call_each_other(self):
-        programs = {
-            "rust": [built_program("released-entities")],
-            "released-sdk": applications.python_entities(self.released_sdk, binary()),
-            "current-sdk": applications.python_entities(self.current_sdk, binary()),
-        }
+        programs = programs_with_each_sdk("entities", "7c20a0b", "a3f745fc")
         names = list(programs)
         with Sandbox() as sandbox:
             sandbox.cluster(1, 1)
@@ -78,3 +74,19 @@ class ReleasedEntitiesTest(unittest.TestCase):
             get("branch/singleton")["state"],
             {"failed": ["account/erin"], "terminated": ["account/erin", "account/frank"]},
         )
+
+
+class ReleasedDurableTest(unittest.TestCase):
+    def test_programs_call_each_other(self):
+        programs = programs_with_each_sdk("durable", "a3f745fc")
+        names = list(programs)
+        with Sandbox() as sandbox:
+            sandbox.cluster(1, 1)
+            for name in names:
+                Shop(sandbox, name, programs[name]).declare()
+            members = [Shop(sandbox, name, programs[name]).start_member() for name in names]
+            for member, caller in zip(names, names[1:] + names[:1]):
+                effects = f"SHOP_EFFECTS={sandbox.dir}/test-kit.effects"
+                run_entities(sandbox, [effects, *programs[caller]], member, "test")
+                run_entities(sandbox, programs[caller], member, "call")
+            self.assertEqual([member.stop() for member in members], [0] * len(members))

@@ -8,6 +8,7 @@ import surface
 from applications import Hosts
 from feature_tour import UNSAMPLED_METRICS, FeatureTour
 from harness import GOLDEN, HERE, Sandbox, binary, differences, golden
+from operations_tour import OperationsTour
 from surface import RELEASES
 from tour import RARE_METRICS, Tour
 
@@ -107,6 +108,18 @@ class StaticTest(unittest.TestCase):
             actual = surface.service_files(sandbox, "7c20a0b")
         self.assertEqual(differences(stored_services("7c20a0b"), actual), [])
 
+    def test_recipes_and_other_files_of_a3f745fc_mean_the_same(self):
+        expected = golden("a3f745fc/services.json")
+        with Sandbox() as sandbox:
+            built_in = surface.service_files(sandbox, "a3f745fc")
+            exported = surface.exported_recipes(sandbox, "a3f745fc")
+        with self.subTest("built in"):
+            self.assertEqual(differences(expected, built_in), [])
+        with self.subTest("exported"):
+            self.assertIn("postgres.toml", exported)
+            specs = {name: {"spec": expected[name]["spec"]} for name in exported}
+            self.assertEqual(differences(specs, exported), [])
+
     def test_rare_metric_names(self):
         program = binary().read_bytes()
         names = RARE_METRICS + UNSAMPLED_METRICS
@@ -146,8 +159,14 @@ class LiveTest(unittest.TestCase):
 class FeatureTest(unittest.TestCase):
     maxDiff = None
 
-    def test_json_keys_metrics_routes_and_variables(self):
-        expected = golden_lines("feature-tour.txt")
+    def assert_tour(self, tour, file):
+        expected = golden_lines(file)
         with Hosts() as sandbox:
-            observed = FeatureTour(sandbox, expected).run()
+            observed = tour(sandbox, expected).run()
         self.assertEqual([line for line in expected if line not in observed], [])
+
+    def test_json_keys_metrics_routes_and_variables_of_7c20a0b(self):
+        self.assert_tour(FeatureTour, "feature-tour.txt")
+
+    def test_json_keys_metrics_routes_and_variables_of_a3f745fc(self):
+        self.assert_tour(OperationsTour, "operations-tour.txt")

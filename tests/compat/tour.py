@@ -68,6 +68,16 @@ class Tour:
             text = text[end:]
         return document
 
+    def instance_file(self, name):
+        text = "".join(path.read_text() for path in self.sandbox.dir.glob(f"host-*/instances/*/data/{name}"))
+        assert text.endswith(("\n", "}")), f"{name} has not been written"
+        return text
+
+    def record_variables(self, kind):
+        """Reads the output of `env` from the file `kind` in the data of a component's instance."""
+        names = re.findall(r"^(?:HOLDFAST_|PORT|PRIMARY_)\w*", self.instance_file(kind), re.M)
+        self.lines.update(f"instance variable of a component's {kind} {name}" for name in names)
+
     def run(self, rpcs):
         self.start()
         self.namespaces()
@@ -238,6 +248,15 @@ class Tour:
     def metrics(self):
         for controller in self.sandbox.controllers:
             self.scrape(controller.http)
+
+    def await_metrics(self, addresses):
+        def scraped():
+            for address in addresses:
+                self.scrape(address)
+            self.assert_recorded("metric ", "series ")
+            return True
+
+        until("the released metrics are served", scraped)
 
     def scrape(self, address):
         text = http_get(address, "/metrics")[1]

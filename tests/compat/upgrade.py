@@ -1,7 +1,9 @@
 """A rolling upgrade from HOLDFAST_OLDER to HOLDFAST_BIN under load. scripts/test-upgrade.sh runs it.
 
 An HTTP service, Redis and an entity application run throughout. If the older release has only the first,
-the others start after the upgrade, and then go through a second round of restarts.
+the others start after the upgrade, and then go through a second round of restarts. If it has built-in
+recipes and durable handlers, Redis uses the recipe, and invocations are suspended across the upgrade.
+With HOLDFAST_UPGRADE_TLS=1, the cluster has TLS and authorization.
 """
 
 import base64
@@ -17,10 +19,13 @@ import unittest
 import applications
 from applications import Hosts, redis
 from harness import binary, free_address, http_get, until
-from wire import Channel, RpcError
+from invocations import Shop
+from secured import SecuredHosts
+from wire import RpcError
 
 PARTITIONS = 4
 ENTITIES_VERSION = 12
+RECIPES_VERSION = INVOCATIONS_VERSION = 14
 NAMESPACES = ["default", "team-a", "team-b"]
 WEB = {1: "default", 2: "web"}
 
@@ -57,16 +62,16 @@ entities = { shards = 8 }
 class Load:
     """One writer per controller and two HTTP clients, running until the context is left."""
 
-    def __init__(self, controllers, address):
-        self.address = address
+    def __init__(self, sandbox, address):
+        self.sandbox, self.address = sandbox, address
         self.stopped = threading.Event()
-        self.written = [[] for _ in controllers]  # (key, revision) of each acknowledged write
+        self.written = [[] for _ in sandbox.controllers]  # (key, revision) of each acknowledged write
         self.responses = []
         self.failures = []  # (start, end, cause) of each failed HTTP request
         self.outages = []  # (start, end) of each restart of the load balancer
         self.threads = [threading.Thread(target=self.request) for _ in range(2)]
-        for number, controller in enumerate(controllers):
-            self.threads.append(threading.Thread(target=self.write, args=(number, controller.client)))
+        for number, controller in enumerate(sandbox.controllers):
+            self.threads.append(threading.Thread(target=self.write, args=(number, controller)))
 
     def __enter__(self):
         for thread in self.threads:
@@ -78,11 +83,11 @@ class Load:
         for thread in self.threads:
             thread.join()
 
-    def write(self, number, endpoint):
+    def write(self, number, controller):
         keys = (f"load/{n}" for n in itertools.count())
         while not self.stopped.wait(0.05):
             # The outcome of a failed write is unknown, so its key is not used again.
-            with contextlib.suppress(OSError, RpcError), Channel(endpoint) as channel:
+            with contextlib.suppress(OSError, RpcError), self.sandbox.channel(controller) as channel:
                 while not self.stopped.wait(0.01):
                     key = next(keys)
                     response = channel.call("etcdserverpb.KV/Put", {1: key, 2: key}, NAMESPACES[number])
@@ -92,7 +97,7 @@ class Load:
         while not self.stopped.wait(0.01):
             start = time.monotonic()
             try:
-                status, body = http_get(self.address, "/")
+                status, body = http_get(self.address, "/", self.sandbox.https)
             except (OSError, http.client.HTTPException) as error:
                 status, body = None, repr(error)
             if status == 200:
@@ -108,8 +113,12 @@ class Load:
 class Applications:
     """Redis and the entity application, each with a client that runs until the context is left."""
 
-    def __init__(self, sandbox):
+    def __init__(self, sandbox, version):
+        """They use the newest recipe and SDK of the older build, whose cluster version is `version`."""
         self.sandbox = sandbox
+        is_built_in = version >= RECIPES_VERSION
+        self.recipe = applications.built_in_redis_recipe if is_built_in else applications.redis_recipe
+        self.sdk = "a3f745fc" if version >= INVOCATIONS_VERSION else "7c20a0b"
         self.listener = free_address()
         self.member_port = applications.free_port()
         self.stopped = threading.Event()
@@ -118,10 +127,9 @@ class Applications:
 
     def __enter__(self):
         sandbox = self.sandbox
-        applications.start_redis(sandbox, self.listener)
-        self.balancer = sandbox.spawn("lb-cache", "lb", "--service", "cache", "--data-dir", "lb-cache")
-        sdk = applications.released_sdk(sandbox.dir / "released-sdk")
-        program = applications.python_entities(sdk, sandbox.binary)
+        applications.start_redis(sandbox, self.listener, self.recipe)
+        self.balancer = sandbox.start_balancer("lb-cache", "--service", "cache")
+        program = applications.python_program("entities", self.sdk, sandbox.binary)
         self.run_members(program)
         arguments = applications.entity_arguments(sandbox, program, "bank", "load")
         self.caller = applications.Program(sandbox, "caller", arguments)
@@ -134,7 +142,8 @@ class Applications:
         self.caller.stop()
 
     def run_members(self, program):
-        text = BANK % (json.dumps(["env", *program, "member"]), self.member_port)
+        credentials = [f"{name}={value}" for name, value in self.sandbox.credentials.items()]
+        text = BANK % (json.dumps(["env", *credentials, *program, "member"]), self.member_port)
         self.sandbox.output("service", "apply", self.sandbox.write("bank.toml", text), "--wait")
 
     def write(self):
@@ -187,22 +196,33 @@ class Applications:
 
 class UpgradeTest(unittest.TestCase):
     def test_rolling_upgrade(self):
-        with Hosts(binary("HOLDFAST_OLDER")) as sandbox:
+        is_secured = os.environ.get("HOLDFAST_UPGRADE_TLS") == "1"
+        with (SecuredHosts if is_secured else Hosts)(binary("HOLDFAST_OLDER")) as sandbox:
             self.sandbox = sandbox
             self.start_cluster()
             instances = self.instances()
-            with Load(sandbox.controllers, self.address) as load:
-                if self.cluster_version() < ENTITIES_VERSION:
+            version = self.cluster_version()
+            shops = [self.suspend_invocations()] if version >= INVOCATIONS_VERSION else []
+            with Load(sandbox, self.address) as load:
+                if version < ENTITIES_VERSION:
                     self.replace_all(load, instances)
                     until("the cluster version rises", lambda: self.cluster_version() >= ENTITIES_VERSION)
-                with Applications(sandbox) as running:
+                with Applications(sandbox, version) as running:
                     # A Redis server forks to send its data to a replica.
                     processes = until("the instances have started", running.processes)
                     primary = applications.redis_primary(sandbox)
                     self.replace_all(load, instances, running)
+                    certificates = sandbox.certificates() if is_secured else {}
                     self.assertEqual(until("the instances run", running.processes), processes)
                     self.assertEqual(applications.redis_primary(sandbox), primary, "Redis has failed over")
                     self.update(running, processes)
+                    for shop in shops:
+                        shop.program = applications.python_program("durable", "current", binary())
+                        shop.resume()
+                        shop.assert_finished_once()
+                    if is_secured:
+                        sandbox.await_renewals(certificates)
+                        running.wait_for_progress()
 
             unexpected = [
                 cause
@@ -237,10 +257,19 @@ class UpgradeTest(unittest.TestCase):
         sandbox.wait_for_hosts()
         sandbox.output("service", "apply", sandbox.web_service(3), "--wait")
         self.address = free_address()
-        self.balancer = sandbox.spawn(
-            "lb", "lb", "--service", "web", "--listen", self.address, "--data-dir", "lb"
+        self.balancer = sandbox.start_balancer("lb", "--service", "web", "--listen", self.address)
+        until("the load balancer serves", self.is_served)
+
+    def is_served(self):
+        return http_get(self.address, "/", self.sandbox.https)[0] == 200
+
+    def suspend_invocations(self):
+        shop = Shop(
+            self.sandbox, "shop", applications.python_program("durable", "a3f745fc", self.sandbox.binary)
         )
-        until("the load balancer serves", lambda: http_get(self.address, "/")[0] == 200)
+        shop.declare()
+        shop.suspend()
+        return shop
 
     def cluster_version(self):
         return self.sandbox.json("status")["cluster_version"]
@@ -265,7 +294,7 @@ class UpgradeTest(unittest.TestCase):
             self.wait_for_agents(instances)
         down = time.monotonic()
         self.replace(self.balancer)
-        until("the load balancer serves again", lambda: http_get(self.address, "/")[0] == 200)
+        until("the load balancer serves again", self.is_served)
         load.outages.append((down, time.monotonic()))
         if running:
             self.replace(running.balancer)
@@ -280,8 +309,7 @@ class UpgradeTest(unittest.TestCase):
         """Replaces the adopted processes, which takes a switchover and mixes members of both versions."""
         self.sandbox.output("service", "restart", "cache", "--wait")
         running.wait_for_progress()
-        sdk = applications.current_sdk(self.sandbox.dir / "current-sdk")
-        running.run_members(applications.python_entities(sdk, binary()))
+        running.run_members(applications.python_program("entities", "current", binary()))
         running.wait_for_progress()
         survivors = [pid for pids in processes.values() for pid in pids if is_running(pid)]
         self.assertEqual(survivors, [], "processes have outlived their update")
@@ -302,7 +330,7 @@ class UpgradeTest(unittest.TestCase):
 
     def assert_replicas_agree(self):
         for controller in self.sandbox.controllers:
-            with Channel(controller.client) as channel:
+            with self.sandbox.channel(controller) as channel:
                 for method, request, field in REJECTED:
                     session = {1: channel.call("holdfast.v1.Cluster/OpenSession", {}).number(1), 2: 1}
                     with self.assertRaises(RpcError, msg=f"{method} {request}"):
@@ -312,14 +340,14 @@ class UpgradeTest(unittest.TestCase):
             self.assertEqual(len(set(hashes)), 1, f"the replicas of partition {partition} differ: {hashes}")
 
     def hashes(self, partition):
-        with Channel(self.sandbox.controllers[0].client) as channel:
+        with self.sandbox.channel(self.sandbox.controllers[0]) as channel:
             response = channel.call("holdfast.v1.Cluster/CheckConsistency", {1: partition})
         hashes = [replica.text(3) for replica in response.messages(2)]
         return hashes if len(hashes) == 3 and all(hashes) else None
 
     def assert_no_write_lost(self, load):
         for controller in self.sandbox.controllers:
-            with Channel(controller.client) as channel:
+            with self.sandbox.channel(controller) as channel:
                 for namespace, written in zip(NAMESPACES, load.written):
                     response = channel.call("etcdserverpb.KV/Range", {1: "load/", 2: "load0"}, namespace)
                     stored = {(kv.text(1), kv.text(5), kv.number(3)) for kv in response.messages(2)}

@@ -78,12 +78,16 @@ class RpcError(Exception):
 class Channel:
     """One HTTP/2 connection for sequential calls. Response headers, and so status codes, are not decoded."""
 
-    def __init__(self, endpoint, timeout=15):
+    def __init__(self, endpoint, timeout=15, tls=None):
+        """`tls` is an `ssl.SSLContext` that offers the protocol `h2`."""
         host, port = endpoint.split(":")
         self.endpoint = endpoint
         self.stream = -1
         self.socket = socket.create_connection((host, int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.scheme = "https" if tls else "http"
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host)
         self.socket.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         self._send(SETTINGS, 0, 0, b"\x00\x04" + WINDOW.to_bytes(4, "big"))
         self._send(WINDOW_UPDATE, 0, 0, WINDOW.to_bytes(4, "big"))
@@ -112,7 +116,7 @@ class Channel:
         self.stream += 2
         headers = {
             ":method": "POST",
-            ":scheme": "http",
+            ":scheme": self.scheme,
             ":path": f"/{method}",
             ":authority": self.endpoint,
             "content-type": "application/grpc",

@@ -1,0 +1,46 @@
+"""The PostgreSQL that release a3f745fc ran starts again, and is restored to a time."""
+
+import unittest
+
+import applications
+import cluster_fixture
+import postgres_fixture
+from applications import Hosts
+from harness import differences, golden, until
+from postgres_fixture import insert, members, rows
+
+EXPECTED = golden("a3f745fc/postgres.json")
+
+
+class PostgresTest(unittest.TestCase):
+    maxDiff = None
+
+    def test_database_starts_and_restores_to_a_time(self):
+        postgres_fixture.require_postgres(self.id())
+        with applications.exclusive(postgres_fixture.ARCHIVE), Hosts() as sandbox:
+            postgres_fixture.extract(sandbox.dir)
+            sandbox.serve("node-1", *cluster_fixture.settings(sandbox))
+            self.assertEqual(differences(EXPECTED["service"], sandbox.json("service", "get", "db")), [])
+            self.assertEqual(differences([EXPECTED["backup"]], postgres_fixture.backups(sandbox)), [])
+            postgres_fixture.start_agents(sandbox)
+            sandbox.output("service", "backup", "restore", "db", "--time", EXPECTED["time"], "--name", "copy")
+            self.assert_works(sandbox, "db", [1, 2, 3, 4])
+            self.assert_works(sandbox, "copy", [1, 2])
+            self.assert_file_can_name_the_time(sandbox)
+            # The archive continues.
+            postgres_fixture.flush_archive(sandbox, members(sandbox, "db")[0])
+            # An agent keeps a copy of its instances' secrets outside its directory until they are removed.
+            for service in ["db", "copy"]:
+                sandbox.output("service", "delete", service, "--yes", "--wait")
+
+    def assert_works(self, sandbox, service, expected):
+        primary, standby = members(sandbox, service)
+        self.assertEqual(rows(primary), expected)
+        new = expected[-1] + 10
+        insert(primary, new)
+        until(f"the standby of {service} has the new row", lambda: rows(standby) == [*expected, new])
+
+    def assert_file_can_name_the_time(self, sandbox):
+        source = f'restore_from = "default/db/{EXPECTED["backup"]["id"]}"\nrestore_to = "{EXPECTED["time"]}Z"'
+        text = postgres_fixture.SERVICE.replace('name = "db"', f'name = "other"\n{source}')
+        sandbox.output("service", "apply", sandbox.write("other.toml", text), "--dry-run")
