@@ -332,7 +332,10 @@ class UpgradeTest(unittest.TestCase):
         for controller in self.sandbox.controllers:
             with self.sandbox.channel(controller) as channel:
                 for method, request, field in REJECTED:
-                    session = {1: channel.call("holdfast.v1.Cluster/OpenSession", {}).number(1), 2: 1}
+                    opened = until(
+                        "a session opens", lambda: channel.call("holdfast.v1.Cluster/OpenSession", {})
+                    )
+                    session = {1: opened.number(1), 2: 1}
                     with self.assertRaises(RpcError, msg=f"{method} {request}"):
                         channel.call(f"holdfast.v1.{method}", {**request, field: session})
         for partition in range(PARTITIONS + 1):
