@@ -35,6 +35,8 @@ const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
     ("state", [69_500, 44, 8340]),
     ("log", [22_700, 20, 2800]),
 ];
+/// The budgets of instructions that differ with a prebuilt RocksDB, which has other compiler flags.
+const PREBUILT_INSTRUCTION_BUDGETS: [(&str, u64); 2] = [("state", 79_400), ("log", 25_000)];
 /// Iterations of each path. A run with half as many is subtracted to cancel out the setup cost.
 const ITERATIONS: u64 = 2000;
 
@@ -76,7 +78,14 @@ fn put_stays_within_instruction_allocation_and_copy_budgets() -> Result<()> {
         return e2e::tool::skip_without_program("valgrind is not installed");
     }
     let mut exceeded = Vec::new();
-    for (path, bounds) in PATH_BUDGETS {
+    let is_prebuilt = option_env!("ROCKSDB_LIB_DIR").is_some_and(|dir| dir.ends_with("-prebuilt"));
+    for (path, mut bounds) in PATH_BUDGETS {
+        let prebuilt = PREBUILT_INSTRUCTION_BUDGETS
+            .iter()
+            .find(|(name, _)| *name == path);
+        if let Some((_, instructions)) = prebuilt.filter(|_| is_prebuilt) {
+            bounds[0] = *instructions;
+        }
         for ((what, tool, before), bound) in COUNTS.into_iter().zip(bounds) {
             let of = |times| count(tool, before, path, times);
             let per_put = (of(ITERATIONS)? - of(ITERATIONS / 2)?) / (ITERATIONS / 2);
