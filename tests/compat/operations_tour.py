@@ -101,11 +101,11 @@ class OperationsTour(Tour):
         job = self.sandbox.json("snapshot", "create", "--min-log-id", 10**9)["job"]
         self.record("partition cancel-move", self.record("namespace move", "team-a", "--no-wait")["id"])
         self.sandbox.output("snapshot", "cancel", job)
-        self.record("partition moves")
+        self.observe("partition moves")
         for setting in ["on", "off"]:
             self.record("partition auto", setting)
-        for command in ["node list", "partition list", "namespace list"]:
-            self.record(command)
+        for command in ["partition auto", "node list", "partition list", "namespace list"]:
+            self.observe(command)
 
     def database(self):
         """Runs a recipe whose hooks record their variables."""
@@ -144,8 +144,9 @@ class OperationsTour(Tour):
             )
         self.record("entity invocations", "shop")
         self.record("entity invocations", "shop", "--journal")
-        for command in ["entity list", "entity parked list", "entity shards", "service describe"]:
-            self.record(command, "shop")
+        for command in ["entity list", "entity parked list", "entity shards"]:
+            self.observe(command, "shop")
+        self.record("service describe", "shop")
         for order in ["done", "parked", "endless"]:
             self.record("entity get", "shop", f"order/{order}")
             result = sandbox.run("-o", "json", *shop.command("result", order, f"place-{order}"))
@@ -175,7 +176,7 @@ class OperationsTour(Tour):
         until("the HTTP routes respond", responded)
 
     def restores(self):
-        self.record("snapshot list")
+        self.observe("snapshot list")
         self.record("snapshot verify")
         self.record("restore", "--namespace", "team-a", "--as", "team-b", "--to", self.before_services)
         self.record("restore", "--namespace", "team-a", "--as", "team-c", "--to-revision", 2)
@@ -192,7 +193,7 @@ class OperationsTour(Tour):
         controller.wait_ready()
         until("there are two orphans", lambda: len(sandbox.json("host", "orphans")["orphans"]) == 2)
         for command in ["host orphans", "host orphans list", "host list"]:
-            self.record(command)
+            self.observe(command)
         self.record("host orphans stop", "host-a", "default/store")
         # An agent keeps a copy of its instances' secrets outside its directory until they are removed.
         for service in ["store", "copy"]:
