@@ -219,7 +219,8 @@ async fn run_worker(n: usize, endpoints: Vec<String>, shared: Arc<Shared>) -> Ac
         };
         while !worker.is_stopped() {
             match timeout(REQUEST_TIMEOUT, worker.step(&mut raw)).await {
-                Ok(Ok(())) => worker.pace().await,
+                Ok(Ok(())) if worker.has_reached_goal() => sleep(LIGHT_PAUSE).await,
+                Ok(Ok(())) => {}
                 Ok(Err(status)) if never_sent(&status) => break,
                 Ok(Err(status)) => {
                     worker.fail(format!("{endpoint}: {status:?}"));
@@ -240,10 +241,8 @@ impl Worker {
         self.shared.stop.load(Ordering::SeqCst)
     }
 
-    async fn pace(&self) {
-        if self.shared.acknowledged.load(Ordering::SeqCst) >= self.shared.goal.load(Ordering::SeqCst) {
-            sleep(LIGHT_PAUSE).await;
-        }
+    fn has_reached_goal(&self) -> bool {
+        self.shared.acknowledged.load(Ordering::SeqCst) >= self.shared.goal.load(Ordering::SeqCst)
     }
 
     fn fail(&mut self, text: String) {
