@@ -6,7 +6,7 @@ import json
 import os
 import unittest
 
-from applications import ROOT, current_sdk, grpc_python
+from applications import ROOT, grpc_python, python_sdk
 from deployment import PatientSandbox, edit
 from harness import checked, free_address, http_get, output, run, until
 
@@ -59,8 +59,9 @@ class ExamplesTest(unittest.TestCase):
 
     def add_python_host(self):
         """Starts an agent whose `python3` has this checkout's SDK."""
-        sdk = current_sdk(self.sandbox.dir / "sdk")
+        sdk = python_sdk("current")
         python = self.sandbox.dir / "sdk/python3"
+        python.parent.mkdir()
         python.write_text(f'#!/bin/sh\nPYTHONPATH={sdk} exec {grpc_python()} "$@"\n')
         python.chmod(0o755)
         path = [python.parent, self.sandbox.binary.parent, self.sandbox.environment["PATH"]]
