@@ -375,7 +375,7 @@ async fn freeze_during_job(cluster: &Cluster, volume: &Volume) -> Result<Option<
         Ok(Some(()))
     })
     .await?;
-    load.progress(1000, TIMEOUT).await?;
+    load.progress(3000, TIMEOUT).await?;
     ensure!(
         job.try_wait()?.is_none(),
         "the frozen volume did not block the job"

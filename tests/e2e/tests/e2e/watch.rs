@@ -98,8 +98,7 @@ async fn slow_watchers_miss_nothing_and_cost_bounded_memory() -> Result<()> {
         more < BOUND_BYTES,
         "{WATCHERS} slow watchers cost {more} bytes, more than {BOUND_BYTES}"
     );
-    // Catching up reads all the data again, so only the first and the last watcher do it.
-    for stream in slow.iter_mut().step_by(WATCHERS - 1) {
+    for stream in &mut slow {
         read_all(stream, first, last).await?;
     }
     Ok(())
