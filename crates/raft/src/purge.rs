@@ -83,7 +83,9 @@ impl LogUsage {
         if self.bytes <= retention.bytes && entries <= retention.entries {
             return PurgePlan::default();
         }
-        let keep = retention.kept.min(retention.bytes / 4 / self.entry_bytes());
+        // A repository snapshot is offered only while its last entry is in the log, so even a large one stays.
+        let fitting = (retention.bytes / 4 / self.entry_bytes()).max(1);
+        let keep = retention.kept.min(fitting);
         let mut through = self.applied.saturating_sub(keep);
         let wait_for_laggard = self.bytes <= LAGGARD_FACTOR.saturating_mul(retention.bytes)
             && entries <= LAGGARD_FACTOR.saturating_mul(retention.entries);

@@ -156,6 +156,19 @@ fn keeps_fewer_entries_when_they_are_large() {
     );
 }
 
+/// A snapshot of an idle partition ends with the last entry, and is offered to a new replica only while the log has that.
+#[test]
+fn keeps_the_last_entry_however_large() {
+    let huge = LogUsage {
+        applied: 10,
+        last: 10,
+        flushed: 10,
+        bytes: 10 << 30,
+        ..LogUsage::default()
+    };
+    check(huge, Some(9), false);
+}
+
 #[test]
 fn checks_are_frequent_only_while_the_logs_grow_fast() {
     assert_eq!(next_interval(CHECK_INTERVAL, 1 << 20), CHECK_INTERVAL);
