@@ -56,6 +56,11 @@ for name in "${names[@]}"; do
         entity-*) tiers=("") workloads=(--workloads entities) ;;
         restart-needs-controller | silence-taken-for-death) tiers=("") workloads=(--workloads outages) ;;
         restart-promoted) tiers=("") workloads=(--workloads groups) ;;
+        lost-shrinks-group | promoted-early | rebalance-ignores-zones | lost-node-removed | dead-voters-counted)
+            tiers=("") workloads=(--workloads survival)
+            ;;
+        term-restarts) tiers=("") workloads=(--workloads continuity,moves) ;;
+        hint-by-term) tiers=(--messages) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)
             tiers=() started=$SECONDS

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use holdfast_client::Credentials;
+use holdfast_client::{Client, Credentials, Options};
 use serde_json::Value;
 use tokio::task::JoinHandle;
 use workload::entities;
@@ -24,9 +24,13 @@ use crate::system;
 const CLI_REQUEST_TIMEOUT: &str = "2s";
 /// Seconds after which a CLI process is killed.
 const CLI_PROCESS_TIMEOUT_S: &str = "6";
+/// The distance between a host's successive peer ports, which keeps them clear of its other ports.
+const PEER_PORT_STEP: u16 = 2;
 
 /// The cluster under test.
 pub struct Cluster {
+    /// Its size and settings.
+    pub shape: ClusterShape,
     /// The hosts and the network between them.
     pub hosts: Hosts,
     /// Controllers, indexed by host position.
@@ -37,9 +41,11 @@ pub struct Cluster {
     pub partitions: u32,
     /// The shared snapshot repository.
     pub repository: Repository,
+    /// Number of drains that have not healed.
+    pub active_drains: u32,
     /// Drained nodes that still have to be undrained.
     pub drained: Vec<u64>,
-    /// Wiped nodes, each with the task that removes it from the cluster.
+    /// Wiped and destroyed nodes, each with the task that removes it from the cluster.
     pub removals: Vec<(u64, JoinHandle<()>)>,
     /// Set in a secure run.
     pub security: Option<Security>,
@@ -77,11 +83,13 @@ impl Cluster {
         }
         controllers[0].init_cluster(partitions)?;
         let mut cluster = Cluster {
+            shape,
             hosts,
             controllers,
             members: Vec::new(),
             partitions,
             repository,
+            active_drains: 0,
             drained: Vec::new(),
             removals: Vec::new(),
             security,
@@ -115,6 +123,12 @@ impl Cluster {
     /// The credentials with which the harness administers the cluster.
     pub fn admin(&self) -> Credentials {
         self.security.as_ref().map(Security::admin).unwrap_or_default()
+    }
+
+    /// A client with those credentials.
+    pub fn operator(&self) -> Result<Client> {
+        Client::with_credentials(self.endpoints(), Options::default(), self.admin())
+            .context("cannot create a client")
     }
 
     /// Positions of controllers that have a process.
@@ -204,6 +218,17 @@ impl Cluster {
         // The highest id ever assigned is always in use, because an id is only replaced by a higher one.
         let new = ids.max().unwrap_or_default() + 1;
         let old = std::mem::replace(&mut self.controllers[position].node, new);
+        self.controllers[position].replaces = None;
         (old, new)
+    }
+
+    /// Gives a controller that is down a peer address that no node has had.
+    pub fn change_peer_port(&mut self, position: usize) {
+        self.controllers[position].peer_port += PEER_PORT_STEP;
+        let addresses: Vec<String> = self.controllers.iter().map(Controller::peer_address).collect();
+        for (at, controller) in self.controllers.iter_mut().enumerate() {
+            controller.join.clone_from(&addresses);
+            controller.join.remove(at);
+        }
     }
 }

@@ -24,9 +24,15 @@ pub enum Format {
 #[derive(Debug, Clone, Args)]
 pub struct CommonOptions {
     /// Number of controllers. By default `recovery` uses 3, while `run` and `soak` pick 3 or 5 from the seed,
-    /// which also picks the defaults of --log-entries and --fetch-bytes-min.
+    /// which also picks the defaults of --voters, --zones, --log-entries and --fetch-bytes-min.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub nodes: Option<u64>,
+    /// Voters per data partition: 3 or 5. Fewer than five nodes have at most three.
+    #[arg(long, value_parser = voters)]
+    pub voters: Option<u64>,
+    /// Number of zones, to which the controllers are assigned in turn; 0 for none.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(0..=9))]
+    pub zones: Option<u64>,
     /// Applied entries after which the Raft log is truncated: `raft.log_entries`.
     #[arg(long, value_parser = clap::value_parser!(u64).range(10..))]
     pub log_entries: Option<u64>,
@@ -51,6 +57,11 @@ pub struct CommonOptions {
     /// How to print the summary.
     #[arg(short, long, value_enum, default_value_t = Format::Text)]
     pub output: Format,
+}
+
+fn voters(text: &str) -> Result<u64, String> {
+    let voters = text.parse().ok().filter(|voters| [3, 5].contains(voters));
+    voters.ok_or_else(|| "expected 3 or 5".to_owned())
 }
 
 impl CommonOptions {
@@ -92,6 +103,8 @@ impl CommonOptions {
         push_flag("seed", seed.to_string());
         let overrides = [
             ("nodes", self.nodes),
+            ("voters", self.voters),
+            ("zones", self.zones),
             ("log-entries", self.log_entries),
             ("fetch-bytes-min", self.fetch_bytes_min),
         ];

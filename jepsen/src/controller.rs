@@ -15,7 +15,8 @@ use crate::hosts::Hosts;
 use crate::shape::ClusterShape;
 use crate::system;
 
-/// Every controller listens on the same ports, because each has its own host.
+/// Every controller listens on the same ports, because each has its own host. Only a successor may
+/// have another peer port.
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const HTTP_PORT: u16 = 2381;
@@ -54,6 +55,12 @@ pub struct Controller {
     pub id: u64,
     /// Node id. It starts out equal to `id` and changes with each wipe.
     pub node: u64,
+    /// The destroyed node that it names with `--replaces`.
+    pub replaces: Option<u64>,
+    /// The port for peers.
+    pub peer_port: u16,
+    /// The peer addresses of the other controllers.
+    pub join: Vec<String>,
     /// Declared before the disk, so that the process is killed before its disk is dropped.
     child: Option<Process>,
     /// The fault-injecting disk that holds the data directory.
@@ -79,7 +86,6 @@ pub struct Controller {
     /// Whether a disk fault is active.
     pub disk_faulty: bool,
     binary: PathBuf,
-    join: Vec<String>,
     address: String,
     /// Exits not yet returned by [`Controller::take_exits`].
     exits: Vec<ProcessExit>,
@@ -101,6 +107,8 @@ impl Controller {
         Controller {
             id: position as u64 + 1,
             node: position as u64 + 1,
+            replaces: None,
+            peer_port: PEER_PORT,
             disk,
             clock,
             log: logs.join(format!("node-{}.log", position + 1)),
@@ -123,6 +131,11 @@ impl Controller {
     /// Client address (`host:port`).
     pub fn endpoint(&self) -> String {
         format!("{}:{CLIENT_PORT}", self.address)
+    }
+
+    /// Peer address (`host:port`).
+    pub fn peer_address(&self) -> String {
+        format!("{}:{}", self.address, self.peer_port)
     }
 
     /// Whether there is a process.
@@ -152,11 +165,17 @@ impl Controller {
             binary: self.binary.clone(),
             data_dir: self.disk.data().to_owned(),
             client: self.endpoint(),
-            peer: Some(format!("{}:{PEER_PORT}", self.address)),
+            peer: Some(self.peer_address()),
             http: Some(format!("{}:{HTTP_PORT}", self.address)),
             join: self.join.clone(),
         };
         let mut command = serve.command();
+        if let Some(zone) = self.shape.zone(self.id as usize - 1) {
+            command.args(["--zone", &zone]);
+        }
+        if let Some(node) = self.replaces {
+            command.args(["--replaces", &node.to_string()]);
+        }
         let settings = [
             ("NODE_NAME", format!("node-{}", self.id)),
             ("NODE_ID", self.node.to_string()),

@@ -1,13 +1,14 @@
 //! Convergence and consistency checks. A cluster has converged when every controller reports that each
-//! partition has a leader and enough voters that are caught up. It is consistent when replicas at the same
-//! log index hold the same state.
+//! partition has a leader, enough voters that are caught up, and no replica on a node that is gone. It is
+//! consistent when replicas at the same log index hold the same state.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use env::Clock;
 use serde_json::Value;
 use testkit::Wait;
+use types::limits::REPLACE_AFTER_MS;
 
 use crate::cluster::Cluster;
 
@@ -17,6 +18,24 @@ const MAX_LAG_ENTRIES: u64 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Gives a new cluster the replication settings of its shape, and waits for convergence.
+pub async fn form(cluster: &mut Cluster, clock: &dyn Clock, limit: Duration) -> Result<()> {
+    let shape = cluster.shape;
+    if shape.survives_two() || shape.replace_after_ms != REPLACE_AFTER_MS {
+        let operator = cluster.operator()?;
+        let voters = Some(shape.voters as u32);
+        let set = async || {
+            operator
+                .set_replication(voters, Some(shape.replace_after_ms))
+                .await
+        };
+        let outcome = Wait::up_to(limit).every(POLL_INTERVAL).retry(set).await;
+        outcome.context("cannot set the cluster's replication")?;
+    }
+    let formed = wait(cluster, clock, limit).await;
+    formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))
+}
 
 /// Waits for convergence. On timeout, returns the unmet condition.
 pub async fn wait(cluster: &mut Cluster, clock: &dyn Clock, limit: Duration) -> Result<(), String> {
@@ -50,7 +69,7 @@ pub fn check(cluster: &Cluster) -> Result<()> {
     for (node, removal) in &cluster.removals {
         ensure!(
             removal.is_finished(),
-            "wiped node {node} has not been removed yet"
+            "node {node} has lost its data, but has not been removed yet"
         );
     }
     for (at, controller) in cluster.controllers.iter().enumerate() {
@@ -71,7 +90,6 @@ fn check_partitions(cluster: &Cluster, listed: &Value, has_moved: bool) -> Resul
     let partitions = listed["partitions"]
         .as_array()
         .context("no partitions in the response")?;
-    let required = cluster.controllers.len().min(3);
     ensure!(
         has_moved || partitions.len() > cluster.partitions as usize,
         "only {} partitions are listed",
@@ -86,11 +104,24 @@ fn check_partitions(cluster: &Cluster, listed: &Value, has_moved: bool) -> Resul
         let replicas = partition["replicas"]
             .as_array()
             .context("no replicas in the response")?;
+        for node in replicas.iter().map(|replica| &replica["node"]) {
+            let exists = cluster
+                .controllers
+                .iter()
+                .any(|controller| *node == controller.node);
+            ensure!(
+                exists,
+                "partition {id} has a replica on node {node}, which is gone"
+            );
+        }
+        let required = cluster
+            .shape
+            .voters_of(id.as_u64().context("a partition has no id")?);
         let voting = replicas.iter().filter(|replica| {
             let behind = replica["lag"].as_u64().unwrap_or(0) > MAX_LAG_ENTRIES;
             !behind && (replica["role"] == "leader" || replica["role"] == "follower")
         });
-        let voting = voting.count();
+        let voting = voting.count() as u64;
         ensure!(
             voting >= required,
             "partition {id} has {voting} of {required} caught-up voters"

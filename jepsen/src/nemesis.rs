@@ -12,6 +12,7 @@ use workload::random::RandomStream;
 
 mod clock;
 mod cut;
+pub mod destroy;
 mod disk;
 pub mod entity_member;
 mod kill;
@@ -29,7 +30,7 @@ pub trait Nemesis {
     fn name(&self) -> &'static str;
     /// A one-line description for `jepsen list`.
     fn description(&self) -> &'static str;
-    /// Whether the fault can make a node lose replicas permanently. Three replicas tolerate one such loss, so
+    /// Whether the fault can make a node lose replicas permanently. It may take all that the cluster tolerates, so
     /// the next fault of this sort waits until the cluster has converged.
     fn loses_replicas(&self) -> bool {
         false
@@ -75,6 +76,7 @@ pub fn all() -> Vec<Box<dyn Nemesis>> {
         Box::new(clock::Clock),
         Box::new(cut::Cut),
         Box::new(cut::Reset),
+        Box::new(destroy::Destroy),
         Box::new(disk::DiskNemesis::Slow),
         Box::new(disk::DiskNemesis::Failing),
         Box::new(disk::DiskNemesis::Flipping),
@@ -108,4 +110,14 @@ fn target(cluster: &Cluster, rng: &mut RandomStream, among: &[usize]) -> Option<
     let partition = rng.below(u64::from(cluster.partitions) + 1);
     let leader = wants_leader.then(|| cluster.leader(partition as u32)).flatten();
     Some(leader.filter(|leader| among.contains(leader)).unwrap_or(any))
+}
+
+/// Picks a [`target`] and, with five voters, usually a second node, so that they fail together.
+fn minority(cluster: &Cluster, rng: &mut RandomStream, among: &[usize]) -> Vec<usize> {
+    let mut victims: Vec<usize> = target(cluster, rng, among).into_iter().collect();
+    let others: Vec<usize> = among.iter().copied().filter(|at| !victims.contains(at)).collect();
+    if cluster.shape.survives_two() && !others.is_empty() && !rng.once_in(3) {
+        victims.push(*rng.pick(&others));
+    }
+    victims
 }

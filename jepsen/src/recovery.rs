@@ -244,8 +244,7 @@ impl Recovery {
     /// Waits for the cluster to converge and creates one namespace in each partition.
     async fn prepare_testbed(&self, seed: u64, mut cluster: Cluster) -> Result<Testbed> {
         let clock = Arc::new(SystemClock::default());
-        let formed = convergence::wait(&mut cluster, &*clock, FORMATION_TIMEOUT).await;
-        formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))?;
+        convergence::form(&mut cluster, &*clock, FORMATION_TIMEOUT).await?;
         let operator = Client::new(cluster.endpoints(), holdfast_client::Options::default())?;
         let namespaces = prober::namespace_per_partition(&operator.map().await?.slots, self.partitions);
         ensure!(

@@ -47,7 +47,7 @@ const POST_CONVERGENCE_DURATION: Duration = Duration::from_secs(3);
 const SNAPSHOTS: &str = "snapshots";
 /// The workload that moves replicas and drains nodes.
 const MOVES: &str = "moves";
-/// Replicas per partition, given enough nodes.
+/// The fewest replicas of which one may be lost.
 const REPLICAS: u64 = 3;
 
 /// The state of a run in progress.
@@ -76,7 +76,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let seed = options.ground.seed();
     let workloads = options.workloads().map_err(|text| anyhow!(text))?;
     let has_members = workloads.iter().any(|name| name == entities::NAME);
-    let shape = ClusterShape {
+    let mut shape = ClusterShape {
         secure: options.secure,
         archive: workloads.iter().any(|name| name == workload::archive::NAME),
         balancer: workloads.iter().any(|name| name == workload::balancer::NAME),
@@ -84,6 +84,10 @@ pub fn run(options: &Options) -> Result<Report> {
         ..ClusterShape::from_seed(&options.ground, seed)
     };
     let kinds = kinds(options, &shape)?;
+    if kinds.iter().any(|kind| kind.name() == nemesis::destroy::NAME) {
+        // The longer ones among the other faults then also make nodes lost, which return.
+        shape.replace_after_ms = types::limits::REPLACE_AFTER_MIN_MS;
+    }
     let binary = options.ground.binary()?;
     let command = options.reproduce_command(seed);
     let store = options.ground.store(seed, &command)?;
@@ -265,9 +269,8 @@ impl Run {
         shape: ClusterShape,
         kinds: Vec<Box<dyn Nemesis>>,
     ) -> Result<Report> {
-        let formed = self.wait_converged(&mut cluster, FORMATION_TIMEOUT).await;
-        formed.map_err(|reason| anyhow!("the cluster did not form: {reason}"))?;
         let clock = self.site.env.clock.clone();
+        convergence::form(&mut cluster, &*clock, FORMATION_TIMEOUT).await?;
         let leaders = LeaderMonitor::watch(&cluster.endpoints(), &cluster.admin(), clock)?;
         let mut clients = self.start_clients().await?;
         cluster.start_members(&self.store.logs())?;
@@ -292,12 +295,13 @@ impl Run {
         self.violations.append(&mut scheduler.unexpected_exits);
         self.violations.extend(self.store.panics()?);
         let states = self.store.states()?;
-        let lost = scheduler
-            .count
-            .get("wipe")
-            .is_some_and(|count| count.effective > 0);
-        let reason = (lost && states.installed == 0)
-            .then(|| "wipe: a node lost its data, but no full state transfer followed".to_owned());
+        let lost = ["wipe", nemesis::destroy::NAME].into_iter().find(|kind| {
+            let count = scheduler.count.get(kind);
+            count.is_some_and(|count| count.effective > 0)
+        });
+        let reason = lost
+            .filter(|_| states.installed == 0)
+            .map(|kind| format!("{kind}: a node lost its data, but no full state transfer followed"));
         let evidence = Evidence {
             workloads: BTreeMap::new(),
             faults: scheduler

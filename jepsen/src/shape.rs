@@ -14,6 +14,12 @@ use crate::common::CommonOptions;
 pub struct ClusterShape {
     /// Number of controllers.
     pub nodes: u64,
+    /// The setting for voters per data partition.
+    pub voters: u64,
+    /// Number of zones, or 0 if the controllers have none.
+    pub zones: u64,
+    /// Time after which the replicas of a silent node are replaced.
+    pub replace_after_ms: u64,
     /// Applied entries after which a replica's log is truncated.
     pub log_entries: u64,
     /// Entries retained by a truncation.
@@ -35,6 +41,9 @@ impl ClusterShape {
     pub fn with_defaults(common: &CommonOptions) -> ClusterShape {
         ClusterShape {
             nodes: 3,
+            voters: 3,
+            zones: 0,
+            replace_after_ms: limits::REPLACE_AFTER_MS,
             log_entries: limits::LOG_ENTRIES_BEFORE_PURGE,
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
@@ -58,6 +67,9 @@ impl ClusterShape {
             log_entries,
             log_entries_kept: *rng.pick(&[0, log_entries / 5]),
             fetch_bytes_min: *rng.pick(&[0, limits::FETCH_BYTES_MIN]),
+            voters: *rng.pick(&[3, 5]),
+            zones: *rng.pick(&[0, 3]),
+            replace_after_ms: limits::REPLACE_AFTER_MS,
             secure: false,
             archive: false,
             balancer: false,
@@ -68,13 +80,36 @@ impl ClusterShape {
 
     fn with_overrides(self, common: &CommonOptions) -> ClusterShape {
         let log_entries = common.log_entries.unwrap_or(self.log_entries);
+        let voters = common.voters.unwrap_or(self.voters);
+        let nodes = common.nodes.unwrap_or(self.nodes.max(common.voters.unwrap_or(0)));
         ClusterShape {
-            nodes: common.nodes.unwrap_or(self.nodes),
+            nodes,
+            voters: if nodes < 5 { 3 } else { voters },
+            zones: common.zones.unwrap_or(self.zones),
             log_entries,
             log_entries_kept: self.log_entries_kept.min(log_entries / 5),
             fetch_bytes_min: common.fetch_bytes_min.unwrap_or(self.fetch_bytes_min),
             ..self
         }
+    }
+
+    /// The voters that a partition has once the cluster has converged.
+    pub fn voters_of(&self, partition: u64) -> u64 {
+        if partition == 0 && self.nodes >= 5 {
+            return 5;
+        }
+        self.voters.min(self.nodes)
+    }
+
+    /// Whether a converged cluster survives the loss of any two nodes.
+    pub fn survives_two(&self) -> bool {
+        self.voters == 5
+    }
+
+    /// The zone of the controller at a position, if there are zones.
+    pub fn zone(&self, position: usize) -> Option<String> {
+        let index = (position as u64).checked_rem(self.zones)?;
+        Some(format!("zone-{}", index + 1))
     }
 }
 
@@ -82,6 +117,9 @@ impl fmt::Display for ClusterShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ClusterShape {
             nodes,
+            voters,
+            zones,
+            replace_after_ms: _,
             log_entries,
             log_entries_kept,
             fetch_bytes_min,
@@ -95,9 +133,13 @@ impl fmt::Display for ClusterShape {
         } else {
             ""
         };
+        let zones = match zones {
+            0 => String::new(),
+            zones => format!(" in {zones} zones"),
+        };
         write!(
             f,
-            "{nodes} nodes{secure}, logs truncated after {log_entries} entries to {log_entries_kept}, \
+            "{nodes} nodes{zones}{secure}, {voters} voters, logs truncated after {log_entries} entries to {log_entries_kept}, \
              states of {fetch_bytes_min} bytes or more fetched from the repository"
         )
     }
@@ -122,6 +164,19 @@ mod tests {
     }
 
     #[test]
+    fn five_voters_need_five_nodes() {
+        for seed in 0..20 {
+            let five = ClusterShape::from_seed(&common_options(&["--voters", "5"]), seed);
+            assert_eq!((five.nodes, five.voters_of(0), five.voters_of(1)), (5, 5, 5));
+            let small = ClusterShape::from_seed(&common_options(&["--nodes", "4"]), seed);
+            assert_eq!((small.voters_of(0), small.voters_of(1)), (3, 3));
+            assert!(!small.survives_two());
+        }
+        let large = ClusterShape::with_defaults(&common_options(&["--nodes", "6"]));
+        assert_eq!((large.voters_of(0), large.voters_of(1)), (5, 3));
+    }
+
+    #[test]
     fn seeds_cover_all_settings_and_flags_override_them() {
         let defaults = common_options(&[]);
         let shapes: Vec<ClusterShape> = (0..100)
@@ -130,6 +185,8 @@ mod tests {
         let kinds =
             |field: fn(&ClusterShape) -> u64| shapes.iter().map(field).collect::<BTreeSet<u64>>().len();
         assert_eq!(kinds(|shape| shape.nodes), 2);
+        assert_eq!(kinds(|shape| shape.voters), 2);
+        assert_eq!(kinds(|shape| shape.zones), 2);
         assert_eq!(kinds(|shape| shape.log_entries), 3);
         assert_eq!(kinds(|shape| shape.fetch_bytes_min), 2);
         assert!(

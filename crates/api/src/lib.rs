@@ -125,6 +125,9 @@ pub mod metadata {
     pub const FORCE: &str = "holdfast-force";
     /// In `Cluster.WatchMap`: send only the nodes, and only when they change. Any value counts.
     pub const NODES_ONLY: &str = "holdfast-nodes-only";
+    /// In `Services.List`, `Volumes.List` and `Changes.List`: list the services that cannot be read in `unavailable`,
+    /// instead of failing. Any value counts.
+    pub const ALLOW_PARTIAL: &str = "holdfast-allow-partial";
     /// In an error: the specific cause, where the status message is a fixed text that etcd defines.
     pub const DETAIL: &str = "holdfast-detail";
     /// In an error of `Entities.Call`: the protobuf name of an `EntityErrorKind`.

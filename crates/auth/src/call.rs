@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use machine::guard::Initiator;
 use machine::record::audit::{AuditOutcome, AuditRecord};
+use machine::record::meta::service_of;
 use node::{ClientInfo, KeySpace, request};
 use parking_lot::Mutex;
 use tonic::Status;
@@ -17,7 +18,7 @@ use tonic::Status;
 use crate::Authorizer;
 use crate::denial::Denial;
 use crate::grants::{Grants, Requirement};
-use crate::permission::Permission;
+use crate::permission::{Permission, Resource, Verb};
 use crate::policy::Policy;
 use crate::principal::{self, ANONYMOUS, Bearer, Principal, PrincipalKind};
 use crate::records::Changes;
@@ -45,6 +46,17 @@ tokio::task_local! {
 pub fn current() -> Result<Arc<Call>, Status> {
     let call = CURRENT.try_with(Arc::clone);
     call.map_err(|_| Status::internal("a permission was checked outside a call"))
+}
+
+/// Whether the current caller may learn of a key space: it may list all of them, or read this one's keys or service.
+pub fn may_see(space: &KeySpace) -> bool {
+    let own = match service_of(&space.name) {
+        Some((namespace, name)) => Permission::on(Verb::Read, Resource::Services, namespace, name),
+        None => Permission::within(Verb::Read, Resource::Keys, &space.name),
+    };
+    // The cluster map has every name.
+    let all = Permission::everywhere(Verb::Read, Resource::Cluster);
+    current().is_ok_and(|call| call.has(own) || call.has(all))
 }
 
 /// The host in `host:port`.

@@ -42,7 +42,7 @@ use proto::v1::certificates_server::CertificatesServer;
 use tokio::sync::Notify;
 
 use self::audit::{AuditLog, AuditService};
-pub use self::call::{Call, current};
+pub use self::call::{Call, current, may_see};
 pub use self::config::AuthConfig;
 pub use self::denial::Denial;
 pub use self::grants::{Grants, Requirement};

@@ -2,8 +2,8 @@
 //!
 //! Every node polls the others for how far each log is archived, and keeps its own replicas' entries from there on. A
 //! partition's leader uploads at each interval (`upload`). A follower steps in if no upload has succeeded for several,
-//! since the leader may lack the entries or the repository. The meta leader sees to it that there is a set which the
-//! archive continues (`base`).
+//! since the leader may lack the entries or the repository. The meta leader marks all idle partitions with one request
+//! (`idle`), and sees to it that there is a set which the archive continues (`base`).
 //!
 //! Invariants:
 //!
@@ -11,6 +11,8 @@
 //! - Only committed entries are uploaded, so segments may overlap, and no node needs to exclude another.
 
 mod base;
+mod idle;
+mod status;
 mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,9 +29,10 @@ use raft::LogHold;
 use repository::Permits;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use types::epoch::LOG_ARCHIVE_SINCE;
+use types::epoch::{LOG_ARCHIVE_SINCE, SHARED_MARKS_SINCE};
 use types::{NodeId, PartitionId};
 
+pub(crate) use self::status::{cluster_notices, cluster_problems};
 use self::upload::Uploader;
 use crate::config::SnapshotsConfig;
 use crate::snapshotter::Snapshotter;
@@ -40,9 +43,6 @@ const FOLLOWER_DELAY: u32 = 3;
 const RETIREMENT_DELAY: u32 = 60;
 /// How long a node that is about to stop tries to archive its logs.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of intervals of lag from which `holdfast status` reports it, and the least such lag.
-const REPORTED_LAG: u32 = 6;
-const MIN_REPORTED_LAG: Duration = Duration::from_secs(10);
 
 /// One node's share of the archive.
 pub(crate) struct Archiver {
@@ -60,8 +60,12 @@ pub(crate) struct Archiver {
     cluster_breaks: AtomicU64,
     /// Whether this node stands in for a meta leader that does not archive.
     stands_in: AtomicBool,
-    /// Set by `base` while the archive continues no set until now.
-    lacks_set: AtomicBool,
+    /// What `base` has last found.
+    base: Mutex<base::State>,
+    /// Set by `idle` while this node marks partitions, of which it need not have replicas.
+    writes_marks: AtomicBool,
+    /// When some node was last seen with the archive off.
+    partly_off_at: Mutex<Option<Instant>>,
     metrics: Metrics,
 }
 
@@ -69,7 +73,7 @@ pub(crate) struct Archiver {
 #[derive(Clone, Copy)]
 struct Progress {
     index: Option<u64>,
-    /// When a segment was last uploaded.
+    /// When a segment or a mark was last uploaded.
     advanced_at: Option<Instant>,
     /// When the archive last had every committed entry.
     complete_at: Option<Instant>,
@@ -158,50 +162,32 @@ pub(crate) fn register(
         breaks: AtomicU64::default(),
         cluster_breaks: AtomicU64::default(),
         stands_in: AtomicBool::default(),
-        lacks_set: AtomicBool::default(),
+        base: Mutex::default(),
+        writes_marks: AtomicBool::default(),
+        partly_off_at: Mutex::default(),
         metrics,
     });
     snapshotter.archiver.get_or_init(|| Arc::downgrade(&archiver));
     registry.hooks(archiver.clone());
     registry.task(poll(registry.core.clone(), archiver.clone()));
     registry.task(upload_logs(registry.core.clone(), archiver.clone()));
+    registry.task(idle::run(registry.core.clone(), archiver.clone()));
     registry.task(base::run(registry.core.clone(), archiver));
-}
-
-/// The problems that every node reports, whether it archives or not.
-pub(crate) fn cluster_problems(reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
-    let mut problems = Vec::new();
-    let others = reports
-        .iter()
-        .filter(|(_, report)| !report.archives && !report.starting);
-    let others: Vec<String> = others.map(|(node, _)| node.to_string()).collect();
-    if !others.is_empty() && reports.values().any(|report| report.archives) {
-        let nodes = others.join(", ");
-        problems.push(format!(
-            "the log archive can have gaps, because snapshots.archive is off on node {nodes}"
-        ));
-    }
-    if reports.values().any(|report| report.archive_lacks_set) {
-        let text = "the log archive continues no snapshot set; the present can be restored once a new set is complete";
-        problems.push(text.to_owned());
-    }
-    problems
 }
 
 fn is_supported(core: &Core) -> bool {
     core.map().version() >= LOG_ARCHIVE_SINCE
 }
 
-/// Learns how far the other nodes have archived each log. Never returns.
+/// Whether every node can read the marks that `idle` writes. Until then, each leader uploads its own.
+fn shares_marks(core: &Core) -> bool {
+    core.map().version() >= SHARED_MARKS_SINCE
+}
+
+/// Never returns.
 async fn poll(core: Arc<Core>, archiver: Arc<Archiver>) {
-    let request = StatusAsk {
-        partitions: vec![PartitionId::META.0],
-        archived: true,
-        ..StatusAsk::default()
-    };
     loop {
-        let reports = core.collect_detailed_reports(&request).await;
-        archiver.merge(&core, &reports);
+        archiver.refresh(&core).await;
         sleep(archiver.interval).await;
     }
 }
@@ -211,7 +197,7 @@ async fn upload_logs(core: Arc<Core>, archiver: Arc<Archiver>) {
     let mut running: BTreeMap<PartitionId, AbortOnDropHandle<Uploader>> = BTreeMap::new();
     let mut idle: BTreeMap<PartitionId, Uploader> = BTreeMap::new();
     loop {
-        sleep((archiver.interval / 5).min(Duration::from_secs(1))).await;
+        sleep(archiver.tick()).await;
         let permits = archiver.snapshotter.scheduler().upload.stats().limit;
         archiver.share.resize((permits / 2).max(1));
         let finished: Vec<_> = running.extract_if(.., |_, task| task.is_finished()).collect();
@@ -254,6 +240,27 @@ impl Snapshotter {
 }
 
 impl Archiver {
+    /// Whether this node leads the meta partition, or stands in for the leader.
+    fn is_coordinator(&self, core: &Core) -> bool {
+        core.leads(PartitionId::META) || self.stands_in.load(Ordering::Relaxed)
+    }
+
+    /// Learns how far the other nodes have archived each log.
+    async fn refresh(&self, core: &Core) {
+        let request = StatusAsk {
+            partitions: vec![PartitionId::META.0],
+            archived: true,
+            ..StatusAsk::default()
+        };
+        let reports = core.collect_detailed_reports(&request).await;
+        self.merge(core, &reports);
+    }
+
+    /// How often the loops look for work that is due.
+    fn tick(&self) -> Duration {
+        (self.interval / 5).min(Duration::from_secs(1))
+    }
+
     fn progress_of(&self, partition: PartitionId) -> Progress {
         *self.progress.lock().entry(partition).or_default()
     }
@@ -278,6 +285,9 @@ impl Archiver {
         let first = reports.iter().find(|(_, report)| report.archives);
         let is_first = first.is_some_and(|(node, _)| *node == core.node_id());
         self.stands_in.store(is_needed && is_first, Ordering::Relaxed);
+        if reports.values().any(status::is_off) {
+            *self.partly_off_at.lock() = Some(Instant::now());
+        }
         let map = core.map();
         self.progress
             .lock()
@@ -290,11 +300,15 @@ impl Archiver {
         }
         let partition = replica.partition();
         let progress = self.progress_of(partition);
+        // A partition without slots is retired within seconds.
+        let is_leaving = partition != PartitionId::META && !core.map().has_slots(partition.0);
+        let is_idle = progress.index >= Some(replica.applied_index());
+        if is_idle && !is_leaving && shares_marks(core) {
+            return false;
+        }
         if !replica.is_leader() {
             return progress.stalled() >= FOLLOWER_DELAY * self.interval;
         }
-        // A partition without slots is retired within seconds.
-        let is_leaving = partition != PartitionId::META && !core.map().has_slots(partition.0);
         // The loop may come to this partition up to a fifth of the interval later.
         is_leaving || progress.complete_at.is_none() || progress.lag() >= self.interval * 4 / 5
     }
@@ -336,40 +350,38 @@ impl Hooks for Archiver {
 
     fn report(&self, report: &mut NodeReport) {
         report.archive_breaks = self.breaks.load(Ordering::Relaxed);
-        report.archive_lacks_set = self.lacks_set.load(Ordering::Relaxed);
+        let base = *self.base.lock();
+        report.archive_lacks_set = base == base::State::Broken;
+        report.archive_awaits_set = base == base::State::Starting;
     }
 
     fn report_details(&self, request: &StatusAsk, report: &mut NodeReport) {
         if let Some(core) = self.core.upgrade().filter(|_| request.archived) {
-            let local = core
-                .raft()
-                .replicas()
+            let replicas = core.raft().replicas();
+            let mut partitions: BTreeSet<PartitionId> =
+                replicas.iter().map(raft::Replica::partition).collect();
+            if self.writes_marks.load(Ordering::Relaxed) {
+                partitions.extend(crate::restore::owners(&core.map()));
+            }
+            let logs = partitions
                 .into_iter()
-                .map(|replica| replica.partition());
-            report.archived = local.filter_map(|id| self.progress_of(id).report(id)).collect();
+                .filter_map(|id| self.progress_of(id).report(id));
+            report.archived = logs.collect();
         }
     }
 
-    fn problems(&self, _: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
-        let Some(core) = self.core.upgrade() else {
-            return Vec::new();
-        };
-        if !is_supported(&core) {
-            return vec![format!(
-                "the log archive needs cluster version {LOG_ARCHIVE_SINCE}; upgrade all nodes"
-            )];
-        }
-        let mut problems = Vec::new();
-        let mut lags = self.lags(&core);
-        lags.retain(|(_, lag)| *lag >= MIN_REPORTED_LAG.max(REPORTED_LAG * self.interval));
-        if let Some((partition, lag)) = lags.iter().max_by_key(|(_, lag)| *lag) {
-            problems.push(format!(
-                "the log archive is behind in {} partitions, by {} s in partition {partition}",
-                lags.len(),
-                lag.as_secs()
-            ));
-        }
-        problems
+    fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        let core = self.core.upgrade();
+        core.and_then(|core| self.lag_problem(&core, reports))
+            .into_iter()
+            .collect()
+    }
+
+    fn notices(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        let core = self.core.upgrade();
+        core.and_then(|core| self.lag_notice(&core, reports))
+            .into_iter()
+            .collect()
     }
 
     fn sample_metrics(&self) {

@@ -17,6 +17,7 @@ pub mod config;
 mod coordinator;
 mod metrics;
 mod problems;
+mod quorum;
 pub mod restore;
 pub mod service;
 mod snapshotter;
@@ -98,6 +99,10 @@ pub fn register(
             registry.shutdown.clone(),
         ));
     }
+    registry.task(restore::recover::partition::run(
+        core.clone(),
+        snapshotter.clone(),
+    ));
     let backups = backups::register(registry, shared, snapshotter.clone(), orchestrator);
     (snapshotter, backups)
 }
@@ -152,6 +157,9 @@ impl Hooks for BackupHooks {
         if let (Some(job), Some(snapshotter)) = (request.snapshot_job, &self.snapshotter) {
             snapshotter.report_activity(job, report);
         }
+        if let Some(core) = self.core.upgrade().filter(|_| request.survivors) {
+            restore::recover::partition::report_survivors(&core, &request.partitions, report);
+        }
     }
 
     fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
@@ -161,6 +169,10 @@ impl Hooks for BackupHooks {
             .unwrap_or_default();
         problems.extend(archiver::cluster_problems(reports));
         problems
+    }
+
+    fn notices(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        archiver::cluster_notices(reports)
     }
 
     fn draining(&self) {

@@ -117,6 +117,7 @@ fn cause_label(cause: FailureCause) -> &'static str {
         FailureCause::Other => "other",
         FailureCause::NodeLost => "node_lost",
         FailureCause::NoReplica => "no_replica",
+        FailureCause::NoQuorum => "no_quorum",
         FailureCause::TooOld => "too_old",
         FailureCause::Repository => "repository",
         FailureCause::Disk => "disk",

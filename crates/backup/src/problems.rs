@@ -67,7 +67,11 @@ fn job_problems(jobs: &[Job], tasks: &[Task], first_error: impl Fn(u64) -> Optio
             }
             text => text.to_owned(),
         };
-        problems.push(format!("the last snapshot job ({}) failed: {reason}", job.id));
+        let mut problem = format!("the last snapshot job ({}) failed: {reason}", job.id);
+        if job.has_partial_set() {
+            problem += &format!("; set {} has only the others", job.set);
+        }
+        problems.push(problem);
     }
     problems
 }

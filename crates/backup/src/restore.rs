@@ -4,7 +4,7 @@
 //! directory of a cleanly stopped node that holds the only replica of every partition. That node starts
 //! normally and others join it, so the server needs no restore mode.
 //!
-//! - `source` selects the set and reads its manifests.
+//! - `source` selects the set and reads its manifests. `scope` tells which partitions a restore needs.
 //! - `timeline` tells which times can be restored, `replay` applies the archived log, and `revision` searches it.
 //! - `cluster` creates the directory. `machine::restore` computes the changes that fence off the old cluster,
 //!   and `raft::GroupBootstrap` starts each new Raft group.
@@ -28,6 +28,7 @@ mod partition;
 pub mod recover;
 mod replay;
 mod revision;
+mod scope;
 mod source;
 mod timeline;
 
@@ -40,12 +41,13 @@ use node::StartError;
 use node::identity::Identity;
 use types::{ClusterId, PartitionId};
 
-pub(crate) use namespace::fetch;
 pub use namespace::{DesiredService, FetchedNamespace};
+pub(crate) use namespace::{fetch, preview};
 pub(crate) use replay::Workspace;
 pub use repository::{Cause, Keys};
+pub(crate) use scope::Scope;
 pub use source::{NamespaceLocation, NamespaceRevision, RestoreSource, SetContents, SetSelector};
-pub(crate) use timeline::{Timeline, Window, covered_until_ms, owners};
+pub(crate) use timeline::{Timeline, Window, owners};
 pub use timeline::{first_second_ms, last_second_ms};
 
 use cluster::MapSource;
@@ -159,11 +161,20 @@ pub fn restore<'a>(
         ),
         repository: Some(source.repository()),
     };
-    Box::pin(cluster::create(
-        host,
-        MapSource::Set(source),
-        origin,
-        source.size_bytes(),
-        fill,
-    ))
+    Box::pin(async move {
+        source.require_complete()?;
+        cluster::create(host, MapSource::Set(source), origin, source.size_bytes(), fill).await
+    })
+}
+
+/// Returns the namespaces that exist at the source's time. The meta partition is replayed in the host's data directory,
+/// which must be empty, and which the caller deletes.
+pub fn namespaces_at_time<'a>(
+    source: &'a RestoreSource,
+    scratch: &'a Host,
+) -> BoxFuture<'a, Result<Vec<NamespaceRevision>, RestoreError>> {
+    Box::pin(async move {
+        let map = cluster::read_map(source, scratch).await?;
+        Ok(source.namespaces_of(&map))
+    })
 }

@@ -28,6 +28,7 @@ use proto::v1;
 use proto::v1::snapshots_server::{Snapshots, SnapshotsServer};
 use tonic::{Request, Response};
 
+use crate::restore::recover::partition::recover;
 use crate::snapshotter::Snapshotter;
 use crate::{CreateService, Shared};
 
@@ -185,6 +186,14 @@ impl Snapshots for Service {
     ) -> RpcResult<Self::RestoreNamespaceStream> {
         let initiator = auth::current()?.initiator();
         into_rpc_result(restore::restore(self, request.into_inner(), initiator))
+    }
+
+    async fn recover_partition(
+        &self,
+        request: Request<v1::RecoverPartitionRequest>,
+    ) -> RpcResult<v1::PartitionRecovery> {
+        let recovery = recover(&self.meta, self.snapshotter.as_ref(), request.into_inner());
+        recovery.await.map(Response::new)
     }
 
     async fn import_namespace(

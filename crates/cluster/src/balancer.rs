@@ -3,14 +3,15 @@
 
 mod config;
 mod explain;
+mod quotas;
 mod sampler;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use machine::record::meta::{ClusterMap, MoveChange, NodeState, SlotMove};
+use machine::record::meta::{ClusterMap, MoveChange, NodeState, SlotMove, service_of};
 use machine::record::slot_set::SlotSet;
-use node::{Core, Hooks, Registry};
+use node::{Core, Hooks, KeySpace, Registry};
 use parking_lot::Mutex;
 use planner::reshape::{
     self, ClusterLoad, Hysteresis, NodeLoad, PartitionLoad, Reshape, ReshapePolicy, Verdict,
@@ -35,9 +36,15 @@ pub(crate) struct Balancer {
     /// Empty unless this node leads the meta partition and the balancer is on.
     hysteresis: Mutex<Hysteresis>,
     started_moves: Counter,
+    /// Whether the current caller may learn of a key space.
+    may_see: fn(&KeySpace) -> bool,
 }
 
-pub(crate) fn register(registry: &mut Registry<'_>, settings: &BalancerConfig) -> Arc<Balancer> {
+pub(crate) fn register(
+    registry: &mut Registry<'_>,
+    settings: &BalancerConfig,
+    may_see: fn(&KeySpace) -> bool,
+) -> Arc<Balancer> {
     let core = registry.core.clone();
     let balancer = Arc::new(Balancer {
         core: Arc::downgrade(&core),
@@ -45,6 +52,7 @@ pub(crate) fn register(registry: &mut Registry<'_>, settings: &BalancerConfig) -
         sample: Mutex::default(),
         hysteresis: Mutex::default(),
         started_moves: Counter::default(),
+        may_see,
     });
     registry.metrics().register(
         "slot_moves_automatic",
@@ -229,14 +237,36 @@ impl Hooks for Balancer {
         let Some(core) = self.core.upgrade() else {
             return Vec::new();
         };
-        // Any role may read the status, so it names no namespace.
-        let notice = |(id, verdict)| {
-            matches!(verdict, Verdict::Outgrown(..)).then(|| {
-                format!("a namespace has outgrown partition {id}; `holdfast partition auto` names it")
-            })
-        };
-        self.assess(&core, reports, |_, verdicts| {
-            verdicts.into_iter().filter_map(notice).collect()
-        })
+        let mut notices = quotas::notices(full_namespaces(&core, reports), self.may_see);
+        self.assess(&core, reports, |evidence, verdicts| {
+            for (id, verdict) in &verdicts {
+                let Verdict::Outgrown(slot, _) = verdict else {
+                    continue;
+                };
+                // The explanation names every key space in the slot.
+                let spaces = core.key_spaces(|space| space.slot == *slot);
+                notices.push(if spaces.iter().all(self.may_see) {
+                    format!(
+                        "a namespace has outgrown partition {id}: {}",
+                        evidence.reason(*id, verdict)
+                    )
+                } else {
+                    format!("a namespace has outgrown partition {id}; `holdfast partition auto` names it")
+                });
+            }
+        });
+        notices
     }
+}
+
+/// The namespaces that are at or near their quota. After an election, two nodes' samples may have the same one.
+fn full_namespaces(core: &Core, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<(KeySpace, peer::QuotaUse)> {
+    let samples = reports.values().filter_map(|report| report.load.as_ref());
+    let quotas = samples.flat_map(|sample| &sample.quotas);
+    let by_id: BTreeMap<u32, peer::QuotaUse> = quotas.map(|quota| (quota.namespace, *quota)).collect();
+    let full = by_id
+        .into_iter()
+        .filter_map(|(id, quota)| Some((core.key_space_by_id(id)?, quota)));
+    full.filter(|(space, _)| service_of(&space.name).is_none())
+        .collect()
 }

@@ -17,30 +17,33 @@ mod placement;
 mod scrub;
 mod service;
 mod statistics;
+mod survivability;
 mod version;
 
 use std::time::Duration;
 
-use node::Registry;
+use node::{KeySpace, Registry};
 
 pub use balancer::BalancerConfig;
 use consistency::compare;
 pub use diagnostics::register_diagnostics;
 pub use housekeeping::register_housekeeping;
-pub use observe::observed;
+pub use observe::{observed, without_stale_leaders};
 use placement::{LeaderMove, balance_once};
 pub use service::namespace::namespace_stats;
 
-/// Registers the service and the reconcilers.
-pub fn register(registry: &mut Registry<'_>, settings: &BalancerConfig) {
+/// Registers the service and the reconcilers. Any role may read the status, which therefore names only the key spaces that
+/// its caller `may_see`.
+pub fn register(registry: &mut Registry<'_>, settings: &BalancerConfig, may_see: fn(&KeySpace) -> bool) {
     let core = registry.core;
     let limits = &registry.config.limits;
-    let balancer = balancer::register(registry, settings);
+    let balancer = balancer::register(registry, settings, may_see);
     registry.grpc(service::server(core.clone(), balancer.clone()));
     statistics::register(registry);
     moves::register(registry);
     registry.task(membership::run(core.clone()));
-    registry.task(placement::run(core.clone(), balancer));
+    let gauges = survivability::Gauges::register(registry);
+    registry.task(placement::run(core.clone(), balancer, gauges));
     registry.task(consistency::run(
         core.clone(),
         Duration::from_millis(limits.compare_replicas_ms),

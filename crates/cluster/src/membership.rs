@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use planner::{GroupMembership, MembershipChange, next_change};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use types::epoch::ZONES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::TRANSFER_LAG_ENTRIES;
 use types::{NodeId, PartitionId, ReplicaId};
@@ -85,6 +86,9 @@ fn observe_membership(core: &Core, partition: PartitionId) -> Option<(raft::Repl
     let nodes: BTreeMap<ReplicaId, NodeId> = status.voters.iter().chain(&status.learners).copied().collect();
     // The match index of a disconnected node can look current although the node cannot acknowledge anything.
     let is_caught_up = |(id, node): &(&ReplicaId, &NodeId)| {
+        if injected_bug::is_enabled(InjectedBug::PromotedEarly) {
+            return true;
+        }
         let matched = status.matched.get(*id).copied().unwrap_or(0);
         let within_lag = matched > 0 && matched + TRANSFER_LAG_ENTRIES >= status.last_log;
         **id == replica.replica_id() || (within_lag && core.raft().is_connected(**node))
@@ -109,10 +113,17 @@ fn plan_next_change(
     excluded: &BTreeMap<ReplicaId, Instant>,
 ) -> Option<(raft::Replica, MembershipChange)> {
     let map = core.map();
-    let desired = map.partitions.iter().find(|known| known.id == partition.0)?;
+    let mut desired = map.partition(partition)?.clone();
+    if map.version() < ZONES_SINCE {
+        // An older meta leader completes a move only once both of its replicas vote.
+        desired
+            .replicas
+            .iter_mut()
+            .for_each(|replica| replica.replaces = 0);
+    }
     let (replica, mut members) = observe_membership(core, partition)?;
     members.caught_up.retain(|id| !excluded.contains_key(id));
-    let change = next_change(desired, &members, allow_partial);
+    let change = next_change(&desired, &members, allow_partial);
     Some((replica, change))
 }
 

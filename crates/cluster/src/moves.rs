@@ -153,7 +153,7 @@ async fn run(mover: Arc<Mover>) {
         let map = core.map();
         let active: Vec<&SlotMove> = map.moves().iter().filter(|entry| entry.is_active()).collect();
         for entry in &active {
-            if core.leads(PartitionId(entry.source)) {
+            if entry.recovery.is_none() && core.leads(PartitionId(entry.source)) {
                 tasks.spawn(Work::Move(entry.id), advance(mover.clone(), (*entry).clone()));
             }
         }

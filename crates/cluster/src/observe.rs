@@ -1,9 +1,10 @@
 //! Merges the nodes' status reports into the observed state that the planner takes as input.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use planner::presence::Silences;
 use planner::{ObservedCluster, ObservedPartition};
-use proto::peer::NodeReport;
+use proto::peer::{NodeReport, VoterSet};
 use types::limits::TRANSFER_LAG_ENTRIES;
 use types::{NodeId, PartitionId, ReplicaId};
 
@@ -37,6 +38,7 @@ pub fn observed(reports: &BTreeMap<NodeId, NodeReport>) -> ObservedCluster {
             *leader = (replica.term, replica.replica);
             let mut group = ObservedPartition {
                 leader: Some(*node),
+                joint_configs: replica.joint_configs.iter().map(replica_ids).collect(),
                 ..ObservedPartition::default()
             };
             group.caught_up.insert(ReplicaId(replica.replica));
@@ -48,6 +50,7 @@ pub fn observed(reports: &BTreeMap<NodeId, NodeReport>) -> ObservedCluster {
                     &mut group.learners
                 };
                 set.insert(id);
+                group.nodes.insert(id, NodeId(member.node));
                 // The match index may date from before the node became unreachable or restarted.
                 let member_report = reports.get(&NodeId(member.node));
                 let up = member_report.is_some_and(|member_report| !member_report.starting);
@@ -61,6 +64,31 @@ pub fn observed(reports: &BTreeMap<NodeId, NodeReport>) -> ObservedCluster {
         }
     }
     state
+}
+
+fn replica_ids(voters: &VoterSet) -> BTreeSet<ReplicaId> {
+    voters.replicas.iter().copied().map(ReplicaId).collect()
+}
+
+/// For how long each reachable node has not heard from its silent peers.
+pub(crate) fn silences(reports: &BTreeMap<NodeId, NodeReport>) -> Silences {
+    let of = |report: &NodeReport| {
+        let peers = report.silent_peers.iter();
+        peers.map(|peer| (NodeId(peer.node), peer.silent_ms)).collect()
+    };
+    reports.iter().map(|(node, report)| (*node, of(report))).collect()
+}
+
+/// Drops the claims of leaders that have lost their quorum. Such a replica still considers itself the leader, but can serve
+/// nothing.
+pub fn without_stale_leaders(mut reports: BTreeMap<NodeId, NodeReport>) -> BTreeMap<NodeId, NodeReport> {
+    let reachable: BTreeSet<u64> = reports.keys().map(|node| node.0).collect();
+    for replica in reports.values_mut().flat_map(|report| &mut report.replicas) {
+        let voters = replica.members.iter().filter(|member| member.voter);
+        let reachable_voters = voters.clone().filter(|voter| reachable.contains(&voter.node));
+        replica.leads &= 2 * reachable_voters.count() > voters.count();
+    }
+    reports
 }
 
 #[cfg(test)]

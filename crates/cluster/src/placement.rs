@@ -1,66 +1,32 @@
 //! The placement reconciler, which runs on the meta partition's leader. Each pass collects the status reports
-//! of all nodes, proposes the replica changes that `planner` computes, and balances leaders. Passes are
+//! of all nodes, proposes the replica changes that `planner` computes, marks lost nodes, and balances leaders. Passes are
 //! frequent while anything is moving, so that a new cluster is balanced in seconds, and infrequent otherwise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use machine::outcome::RefusalKind;
 use machine::record::meta::{
-    AddReplica, Change, ClusterMap, MoveReplica, NodeState, RemoveReplica, SetVoter,
+    AddReplica, Change, ClusterMap, MoveReplica, NodeRef, RemoveReplica, ReplicaChange, ReplicaChanges,
+    ReplicaStep, SetPresence, SetVoter,
 };
 use node::{Core, ServerError, meta_command};
-use planner::{
-    LeaderTransfer, ObservedCluster, PlacementPolicy, Step, has_surplus, plan_leaders, plan_placement,
-};
+use planner::presence::PresenceTracker;
+use planner::{LeaderTransfer, ObservedCluster, PlacementPolicy, Step, plan_leaders, plan_placement};
 use proto::peer::NodeReport;
-use tokio::time::Instant;
-use types::limits::REPLICATION_FACTOR;
+use types::epoch::ZONES_SINCE;
+use types::injected_bug::{self, InjectedBug};
 use types::{NodeId, PartitionId};
 
 use crate::balancer::Balancer;
-use crate::observed;
+use crate::observe::{observed, silences, without_stale_leaders};
+use crate::survivability::Gauges;
 
 /// Interval between passes while replicas or leaders are moving.
 const BUSY_INTERVAL: Duration = Duration::from_millis(150);
 /// Interval between passes once the cluster has converged.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a surplus voter is kept. An operator who added it may be about to remove a different one.
-const SURPLUS_GRACE_PERIOD: Duration = Duration::from_secs(10);
-
-/// In-memory state of the meta partition's leader. Losing it only delays the removal of surplus voters.
-#[derive(Default)]
-struct SurplusTimers {
-    /// When each partition was first observed with more voters than the replication factor.
-    surplus_since: BTreeMap<PartitionId, Instant>,
-}
-
-impl SurplusTimers {
-    /// Updates the timers and returns the partitions whose surplus has outlasted the grace period.
-    fn expired(&mut self, map: &ClusterMap) -> BTreeSet<PartitionId> {
-        let active = map
-            .nodes
-            .iter()
-            .filter(|node| node.state == NodeState::Active as i32)
-            .count();
-        let target = REPLICATION_FACTOR.min(active);
-        let surplus: BTreeSet<PartitionId> = map
-            .partitions
-            .iter()
-            .filter(|partition| has_surplus(partition, target))
-            .map(|partition| PartitionId(partition.id))
-            .collect();
-        self.surplus_since.retain(|id, _| surplus.contains(id));
-        let now = Instant::now();
-        let is_expired = |id: &PartitionId| {
-            let since = *self.surplus_since.entry(*id).or_insert(now);
-            now.duration_since(since) >= SURPLUS_GRACE_PERIOD
-        };
-        surplus.into_iter().filter(is_expired).collect()
-    }
-}
 
 /// A planned or attempted leadership transfer.
 #[derive(Debug, Clone, PartialEq)]
@@ -72,16 +38,17 @@ pub struct LeaderMove {
 }
 
 /// Runs the reconciler. Never returns.
-pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>) {
+pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>, gauges: Gauges) {
     let mut changed = core.map_changed();
-    let mut timers = SurplusTimers::default();
+    let mut presence = PresenceTracker::default();
     loop {
         changed.mark_unchanged();
         let leads = core.leads(PartitionId::META);
         if !leads {
-            timers = SurplusTimers::default();
+            presence = PresenceTracker::default();
+            gauges.clear();
         }
-        let busy = leads && reconcile(&core, &balancer, &mut timers).await;
+        let busy = leads && reconcile(&core, &balancer, &gauges, &mut presence).await;
         tokio::select! {
             _ = changed.changed(), if leads && !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
             () = core.leadership_changed().notified(), if !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
@@ -91,7 +58,12 @@ pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>) {
 }
 
 /// Runs one reconcile pass. Returns whether replicas or leaders are still moving.
-async fn reconcile(core: &Arc<Core>, balancer: &Balancer, timers: &mut SurplusTimers) -> bool {
+async fn reconcile(
+    core: &Arc<Core>,
+    balancer: &Balancer,
+    gauges: &Gauges,
+    presence: &mut PresenceTracker,
+) -> bool {
     if core.refresh_map().is_err() {
         return false;
     }
@@ -100,11 +72,10 @@ async fn reconcile(core: &Arc<Core>, balancer: &Balancer, timers: &mut SurplusTi
         return false;
     }
     super::version::raise_if_supported(core, &map).await;
-    let reports = core.collect_reports(&[], false).await;
+    let reports = without_stale_leaders(core.collect_reports(&[], false).await);
     // Read after the reports, which can take long enough for an operator to freeze the balancer.
     let frozen = core.map().cluster.as_ref().is_some_and(|cluster| cluster.frozen);
     let mut observed_state = observed(&reports);
-    observed_state.surplus_expired = timers.expired(&map);
     observed_state.busy = balancer.busy_partitions();
     let unsettled = map.partitions.iter().any(|partition| {
         let group = observed_state.partitions.get(&PartitionId(partition.id));
@@ -120,7 +91,24 @@ async fn reconcile(core: &Arc<Core>, balancer: &Balancer, timers: &mut SurplusTi
         },
     );
     let planned = !steps.is_empty();
-    propose(core, steps).await;
+    propose(core, &map, steps).await;
+    // After the steps, which cancel the moves off a node that is back only while it is still marked as lost.
+    let now_ms = core.env().clock.now_ms();
+    for (node, presence) in presence.plan(&map, &silences(&reports), core.node_id(), now_ms) {
+        tracing::warn!(%node, ?presence, "changing a node's presence");
+        if injected_bug::is_enabled(InjectedBug::LostNodeRemoved) {
+            let removal = meta_command(Change::RemoveDestroyedNode(NodeRef { node: node.0 }));
+            let _ = core.propose(PartitionId::META, removal).await;
+        }
+        let change = Change::SetPresence(SetPresence {
+            node: node.0,
+            presence: presence as i32,
+        });
+        if let Err(error) = core.propose(PartitionId::META, meta_command(change)).await {
+            tracing::warn!(%node, %error, "failed to change a node's presence; retrying");
+        }
+    }
+    gauges.set(&map, &observed_state);
     if !planned && !frozen {
         let moved = balance(core, &observed_state).await;
         return unsettled || moved;
@@ -128,21 +116,34 @@ async fn reconcile(core: &Arc<Core>, balancer: &Balancer, timers: &mut SurplusTi
     planned || unsettled
 }
 
-async fn propose(core: &Core, steps: Vec<Step>) {
-    let proposals = steps.into_iter().map(|step| async move {
-        tracing::info!(?step, "proposing placement step");
-        let command = meta_command(to_change(&step));
-        match core.propose(PartitionId::META, command).await {
+/// Commits each partition's steps together, so that its leader never acts on a part of them.
+async fn propose(core: &Core, map: &ClusterMap, steps: Vec<Step>) {
+    let is_together =
+        |step: &Step, next: &Step| map.version() >= ZONES_SINCE && step.partition() == next.partition();
+    let proposals = steps.chunk_by(is_together).map(|steps| async move {
+        steps
+            .iter()
+            .for_each(|step| tracing::info!(?step, "proposing placement step"));
+        let to_step = |step| ReplicaStep {
+            change: Some(to_change(step)),
+        };
+        let change = match steps {
+            [step] => to_change(step).into(),
+            _ => Change::ChangeReplicas(ReplicaChanges {
+                steps: steps.iter().map(to_step).collect(),
+            }),
+        };
+        match core.propose(PartitionId::META, meta_command(change)).await {
             Ok(_) => {}
-            // A concurrent change made the step stale. The next pass plans again.
+            // A concurrent change made the steps stale. The next pass plans again.
             Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::Stale => {}
-            Err(error) => tracing::warn!(?step, %error, "placement step failed; replanning"),
+            Err(error) => tracing::warn!(?steps, %error, "placement step failed; replanning"),
         }
     });
-    futures::future::join_all(proposals).await;
+    futures::future::join_all(proposals.collect::<Vec<_>>()).await;
 }
 
-fn to_change(step: &Step) -> Change {
+fn to_change(step: &Step) -> ReplicaChange {
     match *step {
         Step::Add {
             partition,
@@ -150,7 +151,7 @@ fn to_change(step: &Step) -> Change {
             node,
             voter,
             ..
-        } => Change::AddReplica(AddReplica {
+        } => ReplicaChange::Add(AddReplica {
             partition: partition.0,
             generation,
             node: node.0,
@@ -162,7 +163,7 @@ fn to_change(step: &Step) -> Change {
             from,
             to,
             ..
-        } => Change::MoveReplica(MoveReplica {
+        } => ReplicaChange::Move(MoveReplica {
             partition: partition.0,
             generation,
             from: from.0,
@@ -173,7 +174,7 @@ fn to_change(step: &Step) -> Change {
             generation,
             replica,
             ..
-        } => Change::RemoveReplica(RemoveReplica {
+        } => ReplicaChange::Remove(RemoveReplica {
             partition: partition.0,
             generation,
             replica: replica.0,
@@ -184,7 +185,7 @@ fn to_change(step: &Step) -> Change {
             replica,
             voter,
             ..
-        } => Change::SetVoter(SetVoter {
+        } => ReplicaChange::SetVoter(SetVoter {
             partition: partition.0,
             generation,
             replica: replica.0,

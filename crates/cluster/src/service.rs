@@ -8,6 +8,8 @@ mod inspect;
 mod moves;
 pub(crate) mod namespace;
 mod progress;
+mod replication;
+mod status;
 mod watch_nodes;
 
 use std::sync::Arc;
@@ -48,7 +50,7 @@ impl Cluster for ClusterService {
     type DrainNodeStream = RpcStream<v1::Progress>;
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
-        Ok(Response::new(inspect::status(&self.meta.core).await))
+        Ok(Response::new(status::status(&self.meta.core).await))
     }
 
     async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
@@ -93,6 +95,17 @@ impl Cluster for ClusterService {
 
     async fn set_frozen(&self, request: Request<v1::SetFrozenRequest>) -> RpcResult<v1::SetFrozenResponse> {
         into_rpc_result(change::set_frozen(&self.meta, request.into_inner()).await)
+    }
+
+    async fn get_replication(&self, _: Request<v1::GetReplicationRequest>) -> RpcResult<v1::Replication> {
+        into_rpc_result(replication::get(&self.meta.core).await)
+    }
+
+    async fn set_replication(
+        &self,
+        request: Request<v1::SetReplicationRequest>,
+    ) -> RpcResult<v1::Replication> {
+        into_rpc_result(replication::set(&self.meta, request.into_inner()).await)
     }
 
     async fn add_replica(
@@ -160,6 +173,10 @@ impl Cluster for ClusterService {
 
     async fn remove_node(&self, request: Request<v1::NodeRequest>) -> RpcResult<v1::NodeResponse> {
         into_rpc_result(change::remove_node(&self.meta, request.into_inner()).await)
+    }
+
+    async fn remove_destroyed_node(&self, request: Request<v1::NodeRequest>) -> RpcResult<v1::NodeResponse> {
+        into_rpc_result(change::remove_destroyed_node(&self.meta, request.into_inner()).await)
     }
 
     async fn list_namespaces(

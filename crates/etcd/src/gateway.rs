@@ -174,10 +174,11 @@ fn error_response(status: &Status, streaming: bool) -> Response {
         .into_response()
 }
 
-/// The last line of a stream that failed.
+/// The last line of a stream that failed. It has `code` as in etcd 3.6, and the fields of earlier releases.
 fn stream_error(status: &Status) -> String {
     let http = http_status(status.code());
     let error = json!({
+        "code": status.code() as i32,
         "grpc_code": status.code() as i32,
         "http_code": http.as_u16(),
         "message": status.message(),

@@ -21,6 +21,8 @@ enum Check {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
+    /// Always passes, because every node serves all requests.
+    NonLearner,
 }
 
 const LIVENESS: &[(&str, Check)] = &[("serializable_read", Check::SerializableRead)];
@@ -28,6 +30,7 @@ const READINESS: &[(&str, Check)] = &[
     ("data_corruption", Check::DataCorruption),
     ("serializable_read", Check::SerializableRead),
     ("linearizable_read", Check::LinearizableRead),
+    ("non_learner", Check::NonLearner),
 ];
 
 /// Builds the routes, including one for each check, such as `/readyz/linearizable_read`.
@@ -45,7 +48,9 @@ pub(crate) fn router(etcd: Etcd) -> Router {
 }
 
 async fn version() -> Response {
-    let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{ETCD_CLUSTER_VERSION}"}}"#);
+    let body = format!(
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{ETCD_CLUSTER_VERSION}","storage":"{ETCD_CLUSTER_VERSION}"}}"#
+    );
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
@@ -91,7 +96,7 @@ async fn run_checks(
             Check::DataCorruption if etcd.default_alarms().contains(&AlarmKind::Corrupt) => {
                 Err(Status::data_loss("alarm activated: CORRUPT"))
             }
-            Check::DataCorruption => Ok(()),
+            Check::DataCorruption | Check::NonLearner => Ok(()),
             Check::SerializableRead => etcd.read_default(true).await,
             Check::LinearizableRead => etcd.read_default(false).await,
         };

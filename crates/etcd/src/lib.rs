@@ -33,6 +33,7 @@ use machine::Query;
 use machine::command::{Body, KeyRanges};
 use machine::outcome::CommandResult;
 use machine::query::{QueryKind, QueryResult};
+use machine::record::meta::Location;
 use node::Core;
 use node::{KeySpace, Queried, ServerError};
 use node::{Registry, command};
@@ -42,11 +43,11 @@ use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use watch::Hub;
 
-/// The etcd version whose behaviour this API matches. kubeadm requires 3.5.24, and from 3.5.13 on kube-apiserver serves
-/// consistent reads from its cache, which relies on watch progress requests.
-pub const ETCD_VERSION: &str = "3.5.30";
-/// The cluster version of an etcd of that version.
-const ETCD_CLUSTER_VERSION: &str = "3.5.0";
+/// The etcd version that this API reports. etcd's client 3.7 can require 3.6, and this is the first release of that with the
+/// permission checks of module `access`. `docs/design/etcd-http.md` says what the number promises.
+pub const ETCD_VERSION: &str = "3.6.11";
+/// The cluster version of an etcd of that version, which is also its storage version.
+const ETCD_CLUSTER_VERSION: &str = "3.6.0";
 
 /// Implements the etcd services and holds their shared state.
 #[derive(Clone)]
@@ -104,12 +105,12 @@ struct WriteResult {
 }
 
 impl Etcd {
-    fn header(&self, revision: i64, raft_term: u64) -> PbResponseHeader {
+    fn header(&self, revision: i64, location: Location, term: u64) -> PbResponseHeader {
         PbResponseHeader {
             cluster_id: self.core.cluster_id().0,
             member_id: self.core.node_id().0,
             revision,
-            raft_term,
+            raft_term: self.core.client_term(location, term),
         }
     }
 
@@ -125,7 +126,7 @@ impl Etcd {
         command.writable = writable.cloned().map(Box::new);
         let proposed = self.core.propose(space.partition, command).await;
         let proposed = proposed.map_err(|error| self.failed_proposal(error))?;
-        let header = self.header(proposed.reply.revision, proposed.term);
+        let header = self.header(proposed.reply.revision, proposed.location, proposed.term);
         Ok(WriteResult {
             header,
             result: proposed.reply.result,
@@ -141,7 +142,7 @@ impl Etcd {
     }
 
     fn header_of(&self, queried: &Queried) -> PbResponseHeader {
-        self.header(queried.response.revision, queried.term)
+        self.header(queried.response.revision, queried.location, queried.term)
     }
 }
 

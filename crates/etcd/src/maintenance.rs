@@ -6,9 +6,9 @@ use auth::{Permission, Requirement, Resource, Verb};
 use etcd_client::AlarmAction;
 use etcd_client::proto::{
     PbAlarmMember, PbAlarmRequest, PbAlarmResponse, PbDefragmentRequest, PbDefragmentResponse,
-    PbDowngradeRequest, PbDowngradeResponse, PbHashKvRequest, PbHashKvResponse, PbHashRequest,
-    PbHashResponse, PbMaintenanceService, PbMoveLeaderRequest, PbMoveLeaderResponse, PbSnapshotRequest,
-    PbSnapshotResponse, PbStatusRequest, PbStatusResponse,
+    PbDowngradeInfo, PbDowngradeRequest, PbDowngradeResponse, PbHashKvRequest, PbHashKvResponse,
+    PbHashRequest, PbHashResponse, PbMaintenanceService, PbMoveLeaderRequest, PbMoveLeaderResponse,
+    PbSnapshotRequest, PbSnapshotResponse, PbStatusRequest, PbStatusResponse,
 };
 use futures::Stream;
 use machine::outcome::{Empty, RefusalKind};
@@ -23,7 +23,7 @@ use watch::stream::NO_LEADER_TIMEOUT;
 
 use crate::access::CallerSpace;
 use crate::alarm::Alarms;
-use crate::{ETCD_VERSION, Etcd, query_result, unexpected_result};
+use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION, Etcd, query_result, unexpected_result};
 
 /// Response metadata key that explains why a call had no effect (defragmenting, deactivating an alarm).
 const NOTE_METADATA_KEY: &str = "holdfast-note";
@@ -77,11 +77,12 @@ impl PbMaintenanceService for Etcd {
         let (space, queried) = self.query_namespace().await?;
         let header = self.header_of(&queried);
         let index = queried.index;
+        let location = queried.location;
         let QueryResult::Namespace(info) = query_result(queried)? else {
             return Err(unexpected_result("a namespace query"));
         };
-        let leader = self.core.find_leader(space.partition, NO_LEADER_TIMEOUT).await;
-        let applied = self.core.applied(space.partition).unwrap_or(index);
+        let leader = self.core.find_leader(location.partition, NO_LEADER_TIMEOUT).await;
+        let applied = self.core.applied(location.partition).unwrap_or(0).max(index);
         let mut errors = Vec::new();
         if leader.is_none() {
             errors.push(status::NO_LEADER.text.to_owned());
@@ -93,17 +94,20 @@ impl PbMaintenanceService for Etcd {
         Ok(Response::new(PbStatusResponse {
             header: Some(header),
             version: ETCD_VERSION.to_owned(),
-            db_size: saturating_i64(info.total_bytes),
+            // Never 0, because `etcdctl endpoint status` 3.6 divides by it.
+            db_size: saturating_i64(info.total_bytes.max(1)),
             leader: leader.map_or(0, |(node, _)| node.0),
-            raft_index: applied.max(index),
-            raft_term: leader.map_or(header.raft_term, |(_, term)| term),
-            raft_applied_index: applied,
+            raft_index: self.core.client_index(location, applied),
+            raft_term: leader.map_or(header.raft_term, |(_, term)| {
+                self.core.client_term(location, term)
+            }),
+            raft_applied_index: self.core.client_index(location, applied),
             errors,
-            db_size_in_use: saturating_i64(info.live_bytes),
+            db_size_in_use: saturating_i64(info.live_bytes.max(1)),
             is_learner: false,
-            storage_version: String::new(),
+            storage_version: ETCD_CLUSTER_VERSION.to_owned(),
             db_size_quota: saturating_i64(quota_bytes(&info)),
-            downgrade_info: None,
+            downgrade_info: Some(PbDowngradeInfo::default()),
         }))
     }
 

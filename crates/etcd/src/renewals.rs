@@ -70,7 +70,7 @@ impl Etcd {
         let Some(CommandResult::Renewed(renewed)) = proposed.reply.result else {
             return Vec::new();
         };
-        let header = Some(self.header(proposed.reply.revision, proposed.term));
+        let header = Some(self.header(proposed.reply.revision, proposed.location, proposed.term));
         let respond = |(id, ttl)| Ok(PbLeaseKeepAliveResponse { header, id, ttl });
         ids.into_iter().zip(renewed.ttls_s).map(respond).collect()
     }

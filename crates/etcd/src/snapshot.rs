@@ -102,7 +102,7 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
         return Err(ServerError::Refused(refusal).into());
     }
     let policy = auth::current()?.authorizer().store().sync().await?;
-    let header = etcd.header(found.revision, point.term);
+    let header = etcd.header(found.revision, core.locate(space.slot), point.term);
     let blocking = core.env().blocking;
     let chunks = try_unfold(
         Export::new(Space::new(space.slot, space.id)).with_auth(users_and_roles(policy.etcd(space.id.0))),
@@ -120,6 +120,7 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
         header: Some(header),
         remaining_bytes: chunk.remaining_bytes,
         blob: chunk.data,
+        // The file has the schema of etcd 3.5, which has no storage version.
         version: String::new(),
     });
     Ok(responses.boxed())

@@ -43,6 +43,16 @@ macro_rules! read {
     }};
 }
 
+/// Sends the request for a listing, which names the services that are unavailable instead of failing.
+macro_rules! list_available {
+    ($client:ident, $name:literal, $message:expr) => {{
+        let mut plan = $client.plan($name);
+        plan.allows_partial = true;
+        let send = |mut stub: Stub, request| async move { stub.list(request).await };
+        $client.unary(plan, $message, send).await
+    }};
+}
+
 /// Sends a write in the client's session. `$message` is a closure that builds the request from the session.
 macro_rules! write {
     ($client:ident, $name:literal, $method:ident, $message:expr) => {{
@@ -82,6 +92,8 @@ pub(crate) mod instances;
 pub(crate) mod jobs;
 mod moves;
 pub(crate) mod operations;
+mod recovery;
+mod replication;
 mod secrets;
 pub(crate) mod services;
 mod sites;

@@ -60,6 +60,8 @@ pub(crate) struct CallPlan {
     pub(crate) session: Option<v1::Session>,
     /// Whether the call is a write in a session, whose error must account for all attempts.
     pub(crate) is_deduplicated: bool,
+    /// Whether a listing may name unavailable services instead of failing.
+    pub(crate) allows_partial: bool,
 }
 
 /// A generated gRPC client. There is one for each service of `holdfast.v1`.
@@ -99,6 +101,7 @@ impl Client {
             attempt_timeout: options.attempt_timeout,
             session: None,
             is_deduplicated: false,
+            allows_partial: false,
         }
     }
 
@@ -175,6 +178,10 @@ impl Client {
             .map(|session| format!("{}/{}", session.client_id, session.seq));
         if let Some(Ok(session)) = session.map(MetadataValue::try_from) {
             request.metadata_mut().insert(metadata::SESSION, session);
+        }
+        if plan.allows_partial {
+            let value = MetadataValue::from_static("true");
+            request.metadata_mut().insert(metadata::ALLOW_PARTIAL, value);
         }
         if self.force {
             let value = MetadataValue::from_static("true");

@@ -36,6 +36,7 @@ pub mod site;
 pub mod snapshot;
 pub mod status;
 pub mod tls;
+mod unavailable;
 pub mod volume;
 pub mod webhook;
 

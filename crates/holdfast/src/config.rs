@@ -21,6 +21,9 @@ pub struct Overrides {
     /// Display name of this controller [default: node-ID]
     #[arg(long, env = "HOLDFAST_NODE_NAME", value_name = "NAME")]
     pub node_name: Option<String>,
+    /// Zone of this controller, such as its rack or availability zone [default: none]
+    #[arg(long, env = "HOLDFAST_NODE_ZONE", value_name = "ZONE")]
+    pub zone: Option<String>,
     /// Node ID to request when joining [default: assigned by the cluster]
     #[arg(long, env = "HOLDFAST_NODE_ID", value_name = "ID")]
     pub node_id: Option<u64>,
@@ -53,6 +56,9 @@ pub struct Overrides {
         value_name = "HOST:PORT,..."
     )]
     pub join: Vec<String>,
+    /// Name or ID of a dead controller whose replicas are replaced as soon as this one has joined
+    #[arg(long, env = "HOLDFAST_REPLACES", value_name = "NODE")]
+    pub replaces: Option<String>,
     /// Refuse to join any cluster but the one with this ID
     #[arg(long, env = "HOLDFAST_EXPECT_CLUSTER", value_name = "HEX")]
     pub expect_cluster: Option<String>,
@@ -188,6 +194,8 @@ impl Overrides {
         let texts = [
             ("node.data_dir", &data_dir),
             ("node.name", &self.node_name),
+            ("node.zone", &self.zone),
+            ("cluster.replaces", &self.replaces),
             ("listen.client", &self.listen_client),
             ("listen.peer", &self.listen_peer),
             ("listen.http", &self.listen_http),

@@ -157,9 +157,9 @@ pub enum Body {
     /// Expires idle sessions.
     #[prost(message, tag = "22")]
     SessionExpire(SessionExpire),
-    /// Changes the cluster's metadata. Only for partition 0.
+    /// Changes the cluster's metadata. Only for partition 0. It is boxed, or every put would copy its size.
     #[prost(message, tag = "23")]
-    Meta(crate::record::meta::MetaCommand),
+    Meta(Box<crate::record::meta::MetaCommand>),
     /// One step of restoring a key space from a snapshot. Requires cluster version 3.
     #[prost(message, tag = "24")]
     Restore(Restore),

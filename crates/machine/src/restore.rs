@@ -26,7 +26,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use types::epoch::{CLUSTER_VERSION, RestoreJump};
-use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, limits};
+use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, Slot, limits};
 
 use crate::apply::Context;
 use crate::guard::GuardPolicy;
@@ -35,9 +35,10 @@ use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
 use crate::record::meta::{Moves, SlotMap};
+use crate::record::session::Session;
 use crate::record::slot_set::SlotSet;
 use crate::record::snapshot::{self, SnapshotCounters};
-use crate::record::{Space, encode, state};
+use crate::record::{Space, decode, encode, state};
 use crate::view::{View, ViewError};
 
 pub use copy::SpaceCopy;
@@ -102,7 +103,8 @@ impl Plan {
     /// Plans a restore. `map` must be at least as new as every snapshot in the set.
     pub fn new(map: ClusterMap, occasion: &Occasion) -> Result<Plan, PlanError> {
         let old = map.cluster.ok_or(PlanError::NoCluster)?;
-        let last_epoch = old.restore_epoch.max(occasion.last_epoch);
+        let last_recovery = old.moves.as_ref().map_or(0, Moves::last_restore_epoch);
+        let last_epoch = old.restore_epoch.max(last_recovery).max(occasion.last_epoch);
         let jump = RestoreJump {
             from: old.restore_epoch,
             to: last_epoch.saturating_add(1).max(occasion.wall_ms / 1000),
@@ -127,6 +129,7 @@ impl Plan {
             id: partition.id,
             generation: partition.generation.saturating_add(ID_JUMP),
             replicas: vec![replica(partition.id)],
+            kept_voters: 0,
         });
         // Moves in progress are abandoned.
         let epochs = map.slots.ranges.iter().map(|range| range.epoch);
@@ -339,6 +342,36 @@ pub fn partition(
     let mut context = restore_context(view)?;
     slots::adopt(&mut context, map, partition, lost)?;
     fence_keys(context, &map.spaces_of(partition), jump)
+}
+
+/// Returns the changes that turn what is left of a partition into the target of a recovery, in a cluster that keeps
+/// running. It owns exactly `slots`, from attempt `epoch` on. Those of which `view` has no complete copy start empty.
+pub fn recovered_partition(
+    view: &dyn View,
+    map: &ClusterMap,
+    slots: &SlotSet,
+    epoch: u64,
+    jump: RestoreJump,
+) -> Result<Vec<Change>, ViewError> {
+    let mut context = Context::new(view)?;
+    let is_missing = |slot: &Slot| context.ownership.holding(*slot).is_none();
+    let missing = slots.iter().filter(is_missing).collect();
+    slots::own(&mut context, &missing, |slot| {
+        slots.contains(slot).then_some(epoch)
+    })?;
+    // The count of restores stays, because it must be equal in all partitions between which slots move.
+    for space in state::stored_spaces(&context.overlay)? {
+        for (key, value) in family(&context.overlay, space, Kind::Session)? {
+            let session = Session {
+                restores: u64::MAX,
+                ..decode("a session", value)?
+            };
+            context.overlay.put(key, encode(&session))?;
+        }
+    }
+    let spaces = map.namespaces.iter().map(Namespace::space);
+    let mapped: Vec<Space> = spaces.filter(|space| slots.contains(space.slot)).collect();
+    fence_keys(context, &mapped, jump)
 }
 
 fn fence_keys(

@@ -17,27 +17,26 @@
 //! - The meta replica is replaced only if it is missing or corrupt, never because of a transient error. Its
 //!   replacement has a new id; see `docs/design/membership.md`.
 
+mod register;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
 use futures::StreamExt;
-use machine::outcome::RefusalKind;
-use machine::record::meta::{Bootstrap, Change, MoveChange, MoveCommand, NodeState};
 use proto::peer::JoinRequest;
 use storage::{OpenError, Stores};
 use tokio_util::sync::CancellationToken;
-use types::stored_text::reword;
 use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId};
 
+pub(crate) use self::register::node_record;
+use self::register::register_with_cluster;
 use crate::config::Config;
 use crate::core::Core;
-use crate::error::ServerError;
 use crate::fd_limit;
 use crate::http::{Startup, StartupPhase};
 use crate::identity::{DataDir, FirstStart, Identity};
-use crate::key_space::meta_command;
 use crate::peers::{address_only_peer, all_peers};
 use crate::ports::Addresses;
 use crate::replicas::{handle_open_error, newest_on_disk};
@@ -57,6 +56,7 @@ pub(crate) struct LocalNode {
     pub(crate) identity: Identity,
     pub(crate) boots: u64,
     pub(crate) name: String,
+    pub(crate) zone: String,
     pub(crate) addresses: Addresses,
     /// The meta replica that is on disk or was assigned at the join, if any.
     pub(crate) meta: Option<ReplicaId>,
@@ -88,8 +88,9 @@ pub(crate) async fn load_or_join(
         name: config.node.name.clone(),
         version: types::epoch::CLUSTER_VERSION.0,
         cluster_id: expected.map_or(0, |id| id.0),
-        meta_lost: false,
-        meta_replica_lost: 0,
+        zone: config.node.zone.clone(),
+        replaces: config.cluster.replaces.clone(),
+        ..JoinRequest::default()
     };
     tracing::info!(join = ?config.cluster.join, "requesting to join the cluster");
     startup.set_phase(StartupPhase::Joining);
@@ -308,6 +309,7 @@ async fn request_meta_replica(
         cluster_id: local.identity.cluster.0,
         meta_lost: true,
         meta_replica_lost: lost.map_or(0, |lost| lost.0),
+        ..JoinRequest::default()
     };
     let reply = crate::join::request_join(&core.env().net, &addresses, &request)
         .await
@@ -380,102 +382,4 @@ fn assigned_meta_replica(core: &Core) -> Option<ReplicaId> {
         .iter()
         .find(|replica| replica.node == core.node_id().0)?;
     Some(ReplicaId(assigned.id))
-}
-
-/// Bootstraps the cluster if that is pending, and waits until the local map lists this node. Unless it has
-/// just bootstrapped the cluster, it then reports this start to the meta partition.
-async fn register_with_cluster(core: &Arc<Core>, data: &DataDir, local: &LocalNode) {
-    let first = data.first_start().unwrap_or_else(|error| {
-        core.fatal(&error.to_string());
-        None
-    });
-    if let Some(FirstStart::Bootstrap(partitioning)) = first {
-        let partitions = partitioning.partitions;
-        let bootstrap = Bootstrap {
-            cluster_id: local.identity.cluster.0,
-            partitions,
-            node: Some(node_record(local)),
-            version: types::epoch::CLUSTER_VERSION.0,
-        };
-        propose_with_retry(core, Change::Bootstrap(bootstrap), "bootstrap the cluster").await;
-        if partitioning.is_automatic {
-            let _ = core.refresh_map();
-            let change = Some(MoveChange::SetAutomatic(true));
-            propose_with_retry(
-                core,
-                Change::Moves(MoveCommand { change }),
-                "turn on the balancer",
-            )
-            .await;
-        }
-        tracing::info!(cluster = %local.identity.cluster, partitions, "bootstrapped the cluster");
-    }
-    // The peer addresses received at the join are needed until the local map is recent enough to list this
-    // node.
-    while !core.map().nodes.iter().any(|node| node.id == core.node_id().0) {
-        let _ = core.refresh_map();
-        tokio::time::sleep(RETRY_DELAY / 4).await;
-    }
-    core.update_serving();
-    core.map_stale().notify_one();
-    if first.is_some()
-        && let Err(error) = data.finish_first_start()
-    {
-        tracing::error!(%error, "failed to remove the first-start marker");
-    }
-    if !matches!(first, Some(FirstStart::Bootstrap(_))) {
-        propose_with_retry(
-            core,
-            Change::NodeStarted(node_record(local)),
-            "record this node's start",
-        )
-        .await;
-    }
-}
-
-/// Proposes a meta change until it is applied. Stops the process if the change is permanently rejected.
-async fn propose_with_retry(core: &Core, change: Change, action: &str) {
-    let mut logged = false;
-    loop {
-        match core
-            .propose(PartitionId::META, meta_command(change.clone()))
-            .await
-        {
-            Ok(_) => return,
-            Err(ServerError::Refused(refusal)) => match refusal.kind() {
-                RefusalKind::AlreadyExists => return,
-                RefusalKind::Stale | RefusalKind::NotFound | RefusalKind::Invalid => {
-                    return core.fatal(&format!(
-                        "the cluster rejected this node: {}",
-                        reword(&refusal.text)
-                    ));
-                }
-                _ => tracing::warn!(text = &*reword(&refusal.text), "cannot {action}"),
-            },
-            Err(error) if !logged => {
-                logged = true;
-                tracing::info!(%error, "waiting for the meta partition to {action}");
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
-/// Builds this node's record for the cluster map.
-pub(crate) fn node_record(local: &LocalNode) -> machine::record::meta::Node {
-    machine::record::meta::Node {
-        id: local.identity.node.0,
-        incarnation: local.identity.incarnation.0,
-        peer_address: local.addresses.peer.clone(),
-        client_address: local.addresses.client.clone(),
-        http_address: local.addresses.http.clone(),
-        state: NodeState::Active as i32,
-        version: types::epoch::CLUSTER_VERSION.0,
-        boots: local.boots,
-        name: match local.name.as_str() {
-            "" => format!("node-{}", local.identity.node),
-            name => name.to_owned(),
-        },
-    }
 }

@@ -36,12 +36,15 @@ pub struct Config {
     pub tracing: TracingConfig,
 }
 
-/// `[node]`: the node's name, id, data directory and threads.
+/// `[node]`: the node's name, zone, id, data directory and threads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeConfig {
     /// Display name of the node, at most 128 bytes. Default: `node-<id>`.
     pub name: String,
+    /// The node's zone: nodes that may fail together, such as those of one rack or availability zone, have the same one.
+    /// At most 63 letters, digits, dots, dashes or underscores. Default: none.
+    pub zone: String,
     /// Node id to request when joining. It is ignored once the node has an identity. Default: the cluster
     /// assigns one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,6 +61,7 @@ impl Default for NodeConfig {
     fn default() -> NodeConfig {
         NodeConfig {
             name: String::new(),
+            zone: String::new(),
             id: None,
             data_dir: PathBuf::from("holdfast-data"),
             worker_threads: 0,
@@ -113,6 +117,9 @@ pub struct ClusterConfig {
     /// Id of the cluster to join, in hexadecimal. Joining any other cluster fails. Default: any cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expect_id: Option<String>,
+    /// Name or id of a dead node whose replicas are replaced as soon as this node has joined. It is ignored once the node
+    /// has an identity. Default: a dead node at the same peer address, if there is one.
+    pub replaces: String,
 }
 
 /// `[raft]`: election timing and log retention. Shorter times detect a dead leader sooner, but increase idle

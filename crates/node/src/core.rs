@@ -98,6 +98,8 @@ pub struct Core {
     /// The monotonic time at which the node began to accept requests.
     started_ms: OnceLock<u64>,
     stopping: AtomicBool,
+    /// Why the node refuses all clients; see module `fork_guard`.
+    pub(crate) refusal: Arc<OnceLock<String>>,
 }
 
 impl Core {
@@ -138,6 +140,7 @@ impl Core {
             serving: RwLock::default(),
             started_ms: OnceLock::new(),
             stopping: AtomicBool::new(false),
+            refusal: Arc::default(),
         })
     }
 
@@ -414,24 +417,6 @@ impl Core {
         known.node.map(|node| (node, known.term))
     }
 
-    /// Whether the partition has a leader that this node can use. Unlike [`Core::leader`], it turns false within
-    /// about an election timeout after the leader or its quorum is lost. Without a local replica, it is an
-    /// estimate: whether a majority of the partition's voters is reachable.
-    pub fn has_leader(&self, partition: PartitionId) -> bool {
-        if let Some(replica) = self.replica(partition).filter(|_| self.is_local(partition)) {
-            return replica.has_working_leader();
-        }
-        let map = self.map();
-        let replicas = map.partitions.iter().filter(|found| found.id == partition.0);
-        let voters = replicas
-            .flat_map(|found| &found.replicas)
-            .filter(|replica| replica.voter);
-        let (reachable, unreachable): (Vec<_>, Vec<_>) = voters
-            .map(|replica| NodeId(replica.node))
-            .partition(|node| self.raft().is_connected(*node) && !self.raft().is_silent(*node));
-        reachable.len() > unreachable.len()
-    }
-
     /// Index applied by the local replica.
     pub fn applied(&self, partition: PartitionId) -> Option<u64> {
         self.replica(partition).map(|replica| replica.status().applied)
@@ -458,6 +443,11 @@ impl Core {
     /// Whether the node is shutting down. It should then lead no partition and accept no new work.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// Why the node refuses all clients, if it does.
+    pub fn refusal(&self) -> Option<&str> {
+        self.refusal.get().map(String::as_str)
     }
 
     /// Marks the node as shutting down.

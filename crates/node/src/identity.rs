@@ -13,6 +13,7 @@
 //! DATA/peers      last known peer addresses, for a start at which the map is unreadable
 //! DATA/log-made   exists once the Raft log has been created
 //! DATA/gone       tombstones of the replicas removed from this node
+//! DATA/foreign    exists after another cluster has dialed this node as its peer; see module `fork_guard`
 //! DATA/restoring  exists while a restore fills the directory; all other files are invalid until then
 //! DATA/LOCK       locked by the running process
 //! ```
@@ -95,7 +96,7 @@ pub enum IdentityError {
     /// The Raft log was created earlier and is now missing.
     #[error(
         "the Raft log in {} is missing, so this node has lost its votes; start it with an empty data \
-         directory to join as a new node, and remove the old node from the cluster",
+         directory, --join and --replaces, and then remove the old node from the cluster",
         .0.display()
     )]
     LogMissing(PathBuf),
@@ -300,14 +301,16 @@ impl DataDir {
 
     /// Records that the first start has completed.
     pub fn finish_first_start(&self) -> Result<(), IdentityError> {
-        for name in ["first", "joining"] {
-            self.disk.remove(name).map_err(|source| IdentityError::Io {
-                operation: "remove",
-                path: self.path().join(name),
-                source,
-            })?;
-        }
-        Ok(())
+        self.remove("first")?;
+        self.remove("joining")
+    }
+
+    fn remove(&self, name: &str) -> Result<(), IdentityError> {
+        self.disk.remove(name).map_err(|source| IdentityError::Io {
+            operation: "remove",
+            path: self.path().join(name),
+            source,
+        })
     }
 
     /// Durably records that a replica was removed, so that it is never reopened, even if a stale map lists
@@ -358,6 +361,18 @@ impl DataDir {
             Some(_) => Ok(()),
             None => self.write("log-made", &Record::new("log-made")),
         }
+    }
+
+    /// Whether this node has refused clients at its last start, because another cluster called it.
+    pub(crate) fn was_called_by_another_cluster(&self) -> bool {
+        !matches!(self.read("foreign"), Ok(None))
+    }
+
+    pub(crate) fn set_called_by_another_cluster(&self, is_called: bool) -> Result<(), IdentityError> {
+        if is_called {
+            return self.write("foreign", &Record::new("foreign"));
+        }
+        self.remove("foreign")
     }
 
     /// Stores the peers' addresses, for a start at which the map is unreadable.

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use env::{Connector, Net};
 use machine::outcome::{CommandResult, RefusalKind};
-use machine::record::meta::{AddReplica, Change, Node, NodeState, RemoveReplica};
+use machine::record::meta::{AddReplica, Change, Node, NodeState, Presence, RemoveReplica, SetPresence};
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{JoinReply, JoinRequest, PeerAddress};
 use tonic::{Code, Status};
+use types::epoch::ZONES_SINCE;
 use types::stored_text::reword;
 use types::{NodeId, PartitionId};
 
@@ -59,6 +60,9 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             core.cluster_id()
         )));
     }
+    if let Some(text) = core.refusal() {
+        return Err(Status::unavailable(text));
+    }
     if core.map().cluster.is_none() {
         return Err(Status::unavailable(
             "the cluster is not bootstrapped yet, or this node has not received its map",
@@ -72,6 +76,8 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             "this node has not yet registered its peer address",
         ));
     }
+    let has_zones = core.map().version() >= ZONES_SINCE;
+    let predecessors = predecessors(core, &request)?;
     let node = Node {
         id: request.node_id,
         incarnation: request.incarnation,
@@ -82,6 +88,9 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
         version: request.version,
         state: NodeState::Active as i32,
         boots: 0,
+        // Otherwise the node records it after the upgrade.
+        zone: if has_zones { request.zone } else { String::new() },
+        presence: Presence::Present as i32,
     };
     let command = meta_command(Change::AdmitNode(node));
     let proposed = core
@@ -99,7 +108,53 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             .await
             .map_err(|error| to_retryable_status(&error))?;
     }
+    for node in predecessors {
+        let presence = Presence::Lost as i32;
+        let lost = meta_command(Change::SetPresence(SetPresence { node, presence }));
+        core.propose(PartitionId::META, lost)
+            .await
+            .map_err(|error| to_retryable_status(&error))?;
+    }
     build_reply(core, node)
+}
+
+/// The dead nodes that a new node takes the place of: the one that it names, and any at its address.
+fn predecessors(core: &Core, request: &JoinRequest) -> Result<Vec<u64>, Status> {
+    let map = core.map();
+    let is_own = |node: &Node| node.incarnation == request.incarnation;
+    if map.nodes.iter().any(|node| is_own(node) && node.boots > 0) {
+        return Ok(Vec::new());
+    }
+    let named = &request.replaces;
+    let is_named = |node: &&Node| !named.is_empty() && (node.name == *named || node.id.to_string() == *named);
+    let is_reachable = |node: &&Node| {
+        let id = NodeId(node.id);
+        id == core.node_id() || (core.raft().is_connected(id) && !core.raft().is_silent(id))
+    };
+    let others = map.members().filter(|node| !is_own(node));
+    let refuse = |why: &str| {
+        Err(Status::failed_precondition(format!(
+            "cannot replace node {named}: {why}"
+        )))
+    };
+    if !named.is_empty() && !map.nodes.iter().any(|node| is_named(&node)) {
+        return refuse("there is none; see `holdfast node`");
+    }
+    let mut candidates = others.clone().filter(is_named).peekable();
+    if candidates.peek().is_some() && candidates.all(|node| is_reachable(&node)) {
+        return refuse("it is running; join without --replaces, and then drain it");
+    }
+    if map.version() < ZONES_SINCE {
+        if !named.is_empty() {
+            return refuse("some nodes are not upgraded; join without --replaces, and then drain it");
+        }
+        return Ok(Vec::new());
+    }
+    let replaced = others.filter(|node| is_named(node) || node.peer_address == request.peer_address);
+    Ok(replaced
+        .filter(|node| !is_reachable(node))
+        .map(|node| node.id)
+        .collect())
 }
 
 /// Replaces a node's lost meta replica with a learner under a new id. If the map already assigns the node a

@@ -27,7 +27,7 @@ pub fn meta_command(change: Change) -> Command {
     Command {
         principal: request::principal(),
         slot: u32::from(Slot::PARTITION.0),
-        body: Some(Body::Meta(MetaCommand { change: Some(change) })),
+        body: Some(Body::Meta(Box::new(MetaCommand { change: Some(change) }))),
         ..Command::default()
     }
 }

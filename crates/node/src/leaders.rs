@@ -25,6 +25,8 @@ pub struct Leaders {
     known: RwLock<BTreeMap<PartitionId, Leader>>,
     /// The last report of each local replica. Locked only while `known` is.
     reported: RwLock<BTreeMap<PartitionId, Leader>>,
+    /// Outlives the other two, which are evicted with the local replica.
+    highest_terms: RwLock<BTreeMap<PartitionId, u64>>,
     changes: watch::Sender<u64>,
 }
 
@@ -33,6 +35,7 @@ impl Default for Leaders {
         Leaders {
             known: RwLock::default(),
             reported: RwLock::default(),
+            highest_terms: RwLock::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -42,6 +45,17 @@ impl Leaders {
     /// The last known leader.
     pub fn get(&self, partition: PartitionId) -> Leader {
         self.known.read().get(&partition).copied().unwrap_or_default()
+    }
+
+    /// The highest term that this process has known, or 0. It never falls, not even when a replica comes or goes.
+    pub fn highest_term(&self, partition: PartitionId) -> u64 {
+        self.highest_terms.read().get(&partition).copied().unwrap_or(0)
+    }
+
+    fn record_term(&self, partition: PartitionId, term: u64) {
+        let mut terms = self.highest_terms.write();
+        let highest = terms.entry(partition).or_default();
+        *highest = term.max(*highest);
     }
 
     /// Number of partitions that each node leads, according to this cache.
@@ -55,6 +69,7 @@ impl Leaders {
 
     /// Records the leader that the local replica reports.
     pub fn set(&self, partition: PartitionId, leader: Leader) {
+        self.record_term(partition, leader.term);
         let mut known = self.known.write();
         known.insert(partition, leader);
         self.reported.write().insert(partition, leader);
@@ -94,6 +109,7 @@ impl Leaders {
     /// Records that another node has responded as the leader of a term. A response from an older term is
     /// ignored.
     pub fn record_response(&self, partition: PartitionId, leader: Leader) {
+        self.record_term(partition, leader.term);
         let mut known = self.known.write();
         let before = known.entry(partition).or_default();
         if before.term > leader.term {

@@ -18,6 +18,7 @@ pub mod disk_guard;
 mod error;
 mod exporter;
 pub mod fd_limit;
+mod fork_guard;
 pub mod gateway;
 mod handover;
 pub mod hashes;

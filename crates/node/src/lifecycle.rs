@@ -36,7 +36,7 @@ use crate::ports::{Listeners, Ports};
 use crate::registry::{FeatureParts, Registry};
 use crate::start_error::StartError;
 use crate::tls::{NodeTls, Port};
-use crate::{bootstrap, disk_guard, fd_limit, handover, locate, peers, replicas};
+use crate::{bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas};
 
 /// Registers a node's features.
 pub type Features<'a> = Box<dyn FnOnce(&mut Registry<'_>) + Send + 'a>;
@@ -147,15 +147,20 @@ impl Node {
             raft.disk_monitor().clone(),
             stop.clone(),
         ));
+        let waits_for_calls = fork_guard::should_wait(&data, &addresses.peer);
         let local = bootstrap::LocalNode {
             identity,
             boots,
             name: config.node.name.clone(),
+            zone: config.node.zone.clone(),
             addresses,
             meta,
         };
         spawn_kernel_tasks(&core, &config, &data, local, &tasks, &stop);
         parts.tasks.drain(..).for_each(|task| drop(tasks.spawn(task)));
+        if waits_for_calls {
+            fork_guard::wait_for_calls(&core, &data).await;
+        }
         let client = listeners.client.listen().await?;
         ports.serve_clients(client, &mut parts, &core, &config, &stop);
         core.set_started();
@@ -271,6 +276,8 @@ fn spawn_kernel_tasks(
     let replicas = replicas::run(core.clone(), data.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(peers));
     tasks.spawn(stop.clone().run_until_cancelled_owned(replicas));
+    let fork_guard = fork_guard::run(core.clone(), data.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(fork_guard));
     let locate = locate::run(core.clone(), config.cluster.join.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(locate));
     tasks.spawn(

@@ -3,9 +3,11 @@
 
 mod latency_window;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -50,6 +52,8 @@ pub struct Metrics {
     pub revisions: AtomicU64,
     /// The commands that this node has logged as a leader since the balancer's last sample, by hash slot.
     pub slot_writes: Vec<AtomicU64>,
+    /// The key spaces that have since rejected such a command for lack of quota, with that quota.
+    pub quota_rejections: Mutex<BTreeMap<u32, u64>>,
     /// Recent commit latencies.
     pub recent_commits: LatencyWindow,
     /// The slowest log sync that a reader other than the exporter has seen since the last scrape.
@@ -73,6 +77,7 @@ impl Default for Metrics {
             consistency_checks: Counter::default(),
             revisions: AtomicU64::default(),
             slot_writes: (0..types::id::SLOTS).map(|_| AtomicU64::default()).collect(),
+            quota_rejections: Mutex::default(),
             recent_commits: LatencyWindow::default(),
             requests_failed: Family::default(),
             commit_seconds: Family::new_with_constructor(commit_histogram as fn() -> Histogram),

@@ -141,8 +141,7 @@ async fn discover_peers(core: &Core, own: &Node) -> BTreeMap<NodeId, String> {
         name: own.name.clone(),
         version: own.version,
         cluster_id: core.cluster_id().0,
-        meta_lost: false,
-        meta_replica_lost: 0,
+        ..JoinRequest::default()
     };
     tracing::info!("local cluster map may be stale; requesting the member list from peers");
     let known = core.raft().peers().into_iter();

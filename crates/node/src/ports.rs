@@ -222,7 +222,12 @@ impl Ports {
         let calls = Arc::new(GrpcMetrics::new(&descriptors, core.tracer().clone()));
         let grpc = Middleware {
             metrics: calls.clone(),
-            requests: Requests::new(core.random_id(), core.cluster_id(), core.metrics().clone()),
+            requests: Requests::new(
+                core.random_id(),
+                core.cluster_id(),
+                core.refusal.clone(),
+                core.metrics().clone(),
+            ),
             interceptor: parts.interceptor.take(),
             services: Next(Arc::new(RequireLeader {
                 router,

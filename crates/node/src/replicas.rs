@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use machine::record::meta::ClusterMap;
+use machine::record::meta::{ClusterMap, NodeState};
 use prost::Message;
 use proto::peer::{self, Kind, NodeReport};
 use types::{NodeId, PartitionId, ReplicaId};
@@ -199,14 +199,18 @@ async fn discard(core: &Core, data: &DataDir, partition: PartitionId, replica: R
     core.hashes().evict(partition);
 }
 
-/// Whether the partition has another voter. If the map does not list the partition, for example because it is
+/// Whether the partition has another voter, on a node that was not destroyed. If the map does not list the partition, for example because it is
 /// unreadable, returns whether any peer is known.
 fn has_other_copy(map: &ClusterMap, data: &DataDir, partition: PartitionId, replica: ReplicaId) -> bool {
     match map.partitions.iter().find(|known| known.id == partition.0) {
         Some(known) => known
             .replicas
             .iter()
-            .any(|other| other.voter && other.id != replica.0),
+            .filter(|other| other.voter && other.id != replica.0)
+            .any(|other| {
+                map.node(other.node)
+                    .is_none_or(|node| node.state() != NodeState::Removed)
+            }),
         None => data.stored_peers().is_ok_and(|peers| !peers.is_empty()),
     }
 }

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use machine::record::{ownership, state};
 use prost::Message;
-use proto::peer::{CertificateReport, Kind, MemberReport, NodeReport, ReplicaReport, StatusAsk};
-use types::{NodeId, PartitionId};
+use proto::peer::{
+    CertificateReport, Kind, MemberReport, NodeReport, ReplicaReport, SilentPeer, StatusAsk, VoterSet,
+};
+use raft::peer::{PeerState, PeerStatus};
+use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::core::Core;
-use crate::request;
+use crate::{fork_guard, request};
 
 /// How long a node may take to report before it counts as unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -59,8 +62,19 @@ impl Core {
                 .filter_map(|id| self.replica(PartitionId(*id)))
                 .collect(),
         };
+        let silent = self
+            .raft()
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.state != PeerState::Alive);
+        let describe = |peer: PeerStatus| SilentPeer {
+            node: peer.node.0,
+            silent_ms: peer.silent_ms,
+        };
         let mut report = NodeReport {
             node: self.node.0,
+            silent_peers: silent.map(describe).collect(),
+            foreign_peer: fork_guard::recent_call(self).unwrap_or_default(),
             replicas: replicas
                 .iter()
                 .map(|replica| replica_report(replica, sizes))
@@ -139,6 +153,13 @@ impl Core {
     }
 }
 
+/// Converts one of a group's voter sets.
+pub fn voter_set(voters: &[ReplicaId]) -> VoterSet {
+    VoterSet {
+        replicas: voters.iter().map(|id| id.0).collect(),
+    }
+}
+
 fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
     let status = replica.status();
     let mut members = Vec::new();
@@ -160,7 +181,11 @@ fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
             }));
         }
     }
+    let is_changing = status.is_joint || status.quorums != status.committed_quorums;
+    let sets = status.quorums.iter().chain(&status.committed_quorums);
+    let joint = sets.filter(|_| status.is_leader && is_changing);
     ReplicaReport {
+        joint_configs: joint.map(|voters| voter_set(voters)).collect(),
         partition: replica.partition().0,
         replica: replica.replica_id().0,
         leader_node: status.leader.map_or(0, |(_, node)| node.0),

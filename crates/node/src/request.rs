@@ -10,8 +10,8 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -235,13 +235,20 @@ pub(crate) struct Requests {
     ids: IdGenerator,
     /// This cluster's id, as a header value.
     cluster: HeaderValue,
+    /// Once set, the error of every request.
+    refusal: Arc<OnceLock<String>>,
     metrics: Arc<Metrics>,
     log_limiter: LogRateLimiter,
 }
 
 impl Requests {
     /// `process` is a random number that makes the request ids unique across processes.
-    pub(crate) fn new(process: u64, cluster: ClusterId, metrics: Arc<Metrics>) -> Arc<Requests> {
+    pub(crate) fn new(
+        process: u64,
+        cluster: ClusterId,
+        refusal: Arc<OnceLock<String>>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Requests> {
         let ids = IdGenerator {
             process,
             next: AtomicU64::new(1),
@@ -250,6 +257,7 @@ impl Requests {
         Arc::new(Requests {
             ids,
             cluster: cluster.expect("hexadecimal digits are a valid header value"),
+            refusal,
             metrics,
             log_limiter: LogRateLimiter::new(),
         })
@@ -275,8 +283,11 @@ impl Requests {
         }
     }
 
-    /// Returns an error if the request is addressed to another cluster.
+    /// Returns an error if the request is addressed to another cluster, or may be meant for one.
     fn check_cluster(&self, headers: &HeaderMap) -> Option<Status> {
+        if let Some(text) = self.refusal.get() {
+            return Some(ServerError::Unavailable { text: text.clone() }.into());
+        }
         let requested = headers
             .get(&CLUSTER)
             .filter(|requested| **requested != self.cluster)?;

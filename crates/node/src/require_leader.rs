@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
-use types::{PartitionId, Slot};
+use types::{NodeId, PartitionId, Slot};
 
 use crate::core::Core;
 use crate::error::ServerError;
@@ -35,6 +35,39 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// one, so clients that reconnect to a restarted node give up on that refusal.
 const STARTUP_MS: u64 = 10_000;
 const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Core {
+    /// Whether the partition has a leader that this node can use. Unlike [`Core::leader`], it turns false within
+    /// about an election timeout after the leader or its quorum is lost. Without a local replica, it is an
+    /// estimate: whether a majority of the partition's voters is reachable.
+    pub fn has_leader(&self, partition: PartitionId) -> bool {
+        if let Some(replica) = self.replica(partition).filter(|_| self.is_local(partition)) {
+            return replica.has_working_leader();
+        }
+        self.has_majority(partition, |node| self.is_heard(node))
+    }
+
+    fn is_heard(&self, peer: NodeId) -> bool {
+        self.raft().is_connected(peer) && !self.raft().is_silent(peer)
+    }
+
+    /// Whether a majority of the partition's voters is on this node and those that it hears from.
+    pub(crate) fn reaches_quorum(&self, partition: PartitionId) -> bool {
+        self.has_majority(partition, |node| node == self.node || self.is_heard(node))
+    }
+
+    fn has_majority(&self, partition: PartitionId, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+        let map = self.map();
+        let replicas = map.partitions.iter().filter(|found| found.id == partition.0);
+        let voters = replicas
+            .flat_map(|found| &found.replicas)
+            .filter(|replica| replica.voter);
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = voters
+            .map(|replica| NodeId(replica.node))
+            .partition(|node| is_reachable(*node));
+        reachable.len() > unreachable.len()
+    }
+}
 
 fn no_leader(partition: PartitionId) -> Status {
     let text = "this node has no contact with a leader that has a quorum; use another node".to_owned();

@@ -3,6 +3,7 @@
 //! A write must not be applied twice. Module `attempt` gives the retry rules and their invariants. A forwarded
 //! write succeeds only once a serving local replica has applied it too, so a client reads its own writes.
 
+mod listing;
 mod read;
 mod renew;
 mod slot;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use machine::QueryResponse;
 use machine::outcome::Reply;
+use machine::record::meta::Location;
 use prost::Message;
 use proto::peer::Kind;
 use tokio::time::Instant;
@@ -31,6 +33,8 @@ use crate::request;
 /// The result of a write that was committed and applied.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Proposed {
+    /// Where [`Core::propose`] has found the command's slot.
+    pub location: Location,
     /// Term of the entry.
     pub term: u64,
     /// The replica that led that term, or 0 if its node runs an older build that does not report it.
@@ -44,6 +48,8 @@ pub struct Proposed {
 /// The result of a read.
 #[derive(Debug, Clone)]
 pub struct Queried {
+    /// Where [`Core::query`] has found the query's slot.
+    pub location: Location,
     /// The term known to the replica that served the read.
     pub term: u64,
     /// A lower bound on the log index that the replica had applied.
@@ -272,7 +278,11 @@ impl Core {
             async move {
                 match target {
                     Target::Local(_) if self.node == to => Ok(()),
-                    Target::Remote(node) if node == to => Ok(()),
+                    // The cached leader may have died.
+                    Target::Remote(node) if node == to => self
+                        .send(node, Kind::ReadIndex, partition, Bytes::new(), remaining)
+                        .await
+                        .map(|_| ()),
                     Target::Local(_) => handle_admin(self, Kind::Admin, partition, body).await.map(|_| ()),
                     Target::Remote(node) => self
                         .send(node, Kind::Admin, partition, body, remaining)

@@ -27,7 +27,8 @@ pub enum StartError {
     },
     /// The data directory has no identity, and there is no cluster to join.
     #[error(
-        "{0} has no node identity; run 'holdfast init' to create a cluster, or set cluster.join to join one"
+        "{0} has no node identity; to add this host to a cluster, also after it was reinstalled, set cluster.join or --join. \
+         Only if there is no cluster yet, create one with 'holdfast init'"
     )]
     NoIdentity(String),
     /// Joining the cluster failed.

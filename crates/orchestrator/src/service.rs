@@ -13,6 +13,7 @@ mod envoy;
 mod group;
 mod guard;
 mod job;
+mod listing;
 mod operation;
 mod scheduling;
 mod secret;
@@ -213,7 +214,8 @@ impl Services for Service {
     }
 
     async fn list(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
-        into_rpc_result(view::list(&self.core, &request.into_inner().namespace).await)
+        let completeness = listing::Completeness::of(&request);
+        into_rpc_result(view::list(&self.core, &request.into_inner().namespace, completeness).await)
     }
 
     async fn watch(&self, request: Request<v1::ServiceRequest>) -> RpcResult<Self::WatchStream> {
@@ -286,9 +288,8 @@ impl Services for Service {
         request: Request<v1::ClaimOwnerRequest>,
     ) -> RpcResult<v1::ClaimOwnerResponse> {
         let request = request.into_inner();
-        let map = self.core.map();
+        let space = self.space(&request.namespace, &request.name).await?;
         let external = async {
-            let space = self.space(&request.namespace, &request.name).await?;
             let desired = view::read_desired(&self.core, &space).await?;
             Ok::<bool, ServerError>(desired.is_some_and(|(_, spec)| spec.external))
         };
@@ -303,7 +304,7 @@ impl Services for Service {
         let claim = commands::Claim {
             owner: request.owner,
             ttl_ms: request.ttl_ms,
-            restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
+            restore_epoch: self.core.map().restore_epoch_of(space.slot),
         };
         let claimed = self
             .change(&request.namespace, &request.name, Change::Claim(claim))

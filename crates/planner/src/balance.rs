@@ -158,6 +158,8 @@ fn transfer_target(
     partition
         .replicas
         .iter()
+        // One that is being replaced would have to hand the leadership on again.
+        .filter(|replica| partition.replacement_for(replica.id).is_none())
         .map(|replica| (NodeId(replica.node), ReplicaId(replica.id)))
         .filter(|(node, _)| *node != from && load.contains_key(node))
         .filter(|(_, replica)| group.voters.contains(replica) && group.caught_up.contains(replica))

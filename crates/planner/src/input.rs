@@ -15,6 +15,10 @@ pub struct ObservedPartition {
     pub learners: BTreeSet<ReplicaId>,
     /// Members whose log is close to the leader's, on a node that is reachable and has finished starting.
     pub caught_up: BTreeSet<ReplicaId>,
+    /// While the voters change, every set of which a majority may be needed. Otherwise none.
+    pub joint_configs: Vec<BTreeSet<ReplicaId>>,
+    /// The node of each member.
+    pub nodes: BTreeMap<ReplicaId, NodeId>,
 }
 
 /// Observed state of the cluster.
@@ -31,18 +35,26 @@ pub struct ObservedCluster {
     pub partitions: BTreeMap<PartitionId, ObservedPartition>,
     /// Replicas that their node reports as corrupt and discarded. Each must be replaced under a new id.
     pub corrupt: BTreeSet<ReplicaId>,
-    /// Partitions whose surplus voter has outlasted its grace period and may be removed. The grace period
-    /// gives an operator who added a voter time to remove another.
-    pub surplus_expired: BTreeSet<PartitionId>,
     /// Partitions with a large share of the writes. Known only while partitions are split and merged automatically.
     pub busy: BTreeSet<PartitionId>,
+}
+
+impl ObservedCluster {
+    /// A partition's group, if it has a leader.
+    pub fn led_group(&self, partition: u32) -> Option<&ObservedPartition> {
+        let group = self.partitions.get(&PartitionId(partition));
+        group.filter(|group| group.leader.is_some())
+    }
+
+    /// Whether a member of `group` can be relied on for a quorum.
+    pub fn is_healthy(&self, group: &ObservedPartition, replica: ReplicaId) -> bool {
+        group.caught_up.contains(&replica) && !self.corrupt.contains(&replica)
+    }
 }
 
 /// Settings for replica placement and leader balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlacementPolicy {
-    /// Desired voters per partition, if there are enough nodes.
-    pub replication_factor: usize,
     /// Maximum number of partitions whose replicas change concurrently.
     pub changes_in_flight: usize,
     /// Maximum number of leadership transfers in one plan.
@@ -56,7 +68,6 @@ pub struct PlacementPolicy {
 impl Default for PlacementPolicy {
     fn default() -> PlacementPolicy {
         PlacementPolicy {
-            replication_factor: types::limits::REPLICATION_FACTOR,
             changes_in_flight: 48,
             transfers: 16,
             frozen: false,

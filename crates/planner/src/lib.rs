@@ -15,6 +15,7 @@ mod features;
 pub mod input;
 pub mod membership;
 pub mod placement;
+pub mod presence;
 mod reason;
 pub mod reshape;
 mod rollout;
@@ -23,14 +24,16 @@ mod rollout_model;
 pub mod services;
 pub mod snapshots;
 pub mod split;
+pub mod survivability;
 #[cfg(test)]
 mod testing;
+pub mod zones;
 
 pub use balance::{LeaderTransfer, plan_leaders};
 pub use features::Features;
 pub use input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 pub use membership::{GroupMembership, MembershipChange, next_change};
-pub use placement::{Step, has_surplus, plan_placement};
+pub use placement::{Step, plan_placement};
 pub use services::{
     Assignment, ObservedHost, ObservedInstance, ProcessStatus, ServiceInput, ServiceLimits, ServicePlan,
     assignments, plan_service,

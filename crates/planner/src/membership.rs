@@ -1,7 +1,8 @@
 //! Plans the next single change that moves a Raft group's membership towards the cluster map.
 //!
 //! New replicas join as learners, all voters are then swapped in one joint-consensus change, and leftover
-//! learners are removed last.
+//! learners are removed last. A move swaps its two replicas in one change too. A group with both as voters would have an
+//! even number, and perhaps half of them in one zone.
 //!
 //! A node holds one replica of a partition at a time. If an obsolete member occupies the node of a desired
 //! replica, it is removed first, even though that shrinks the group for a while: the new replica cannot start
@@ -16,7 +17,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use machine::record::meta::Partition;
+use machine::record::meta::{Partition, Replica};
+use types::limits::REPLICATION_FACTOR;
 use types::{NodeId, ReplicaId};
 
 /// A Raft group's membership, as seen by its leader.
@@ -53,8 +55,8 @@ pub enum MembershipChange {
     Done,
 }
 
-/// Returns the next change. Set `allow_partial` once a replica has lagged for too long, to promote the
-/// replicas that have caught up without waiting for it.
+/// Returns the next change. Set `allow_partial` once a replica has lagged for too long, so that a group of fewer than three
+/// voters promotes the replicas that have caught up without waiting for it.
 pub fn next_change(desired: &Partition, members: &GroupMembership, allow_partial: bool) -> MembershipChange {
     if let Some(change) = remove_blocking_member(desired, members) {
         return change;
@@ -67,12 +69,7 @@ pub fn next_change(desired: &Partition, members: &GroupMembership, allow_partial
     if let Some(replica) = absent {
         return MembershipChange::AddLearner(ReplicaId(replica.id), NodeId(replica.node));
     }
-    let target: BTreeSet<ReplicaId> = desired
-        .replicas
-        .iter()
-        .filter(|replica| replica.voter)
-        .map(|replica| ReplicaId(replica.id))
-        .collect();
+    let target = target_voters(desired, members);
     if members.voters != target || members.joint {
         return next_voter_change(&target, members, allow_partial);
     }
@@ -83,8 +80,31 @@ pub fn next_change(desired: &Partition, members: &GroupMembership, allow_partial
         .collect();
     match members.learners.difference(&desired_ids).next() {
         Some(surplus) => MembershipChange::RemoveLearner(*surplus),
-        None => MembershipChange::Done,
+        None if desired
+            .final_voters()
+            .all(|replica| target.contains(&ReplicaId(replica.id))) =>
+        {
+            MembershipChange::Done
+        }
+        None => MembershipChange::Wait,
     }
+}
+
+/// The desired voters, with only one replica of each move: the old one until its replacement has caught up.
+fn target_voters(desired: &Partition, members: &GroupMembership) -> BTreeSet<ReplicaId> {
+    let is_ready = |replica: &Replica| {
+        let id = ReplicaId(replica.id);
+        members.voters.contains(&id) || members.caught_up.contains(&id)
+    };
+    let replaced_by = |replica: &&Replica| {
+        let old = desired.replicas.iter().find(|old| old.id == replica.replaces);
+        old.filter(|old| old.voter)
+    };
+    let current = desired.final_voters().filter_map(|last| {
+        let chain = std::iter::successors(Some(last), replaced_by);
+        chain.clone().find(|replica| is_ready(replica)).or(chain.last())
+    });
+    current.map(|replica| ReplicaId(replica.id)).collect()
 }
 
 /// Returns the next step in removing an obsolete member that occupies the node of a desired replica.
@@ -150,8 +170,10 @@ fn next_voter_change(
         let candidate = target
             .iter()
             .find(|id| members.voters.contains(id) && members.caught_up.contains(id));
+        // A joint change is normally completed first, with the leader as an extra voter. That must not make a fourth.
+        let transfers_first = !members.joint || target.len() >= REPLICATION_FACTOR;
         return match candidate {
-            Some(candidate) if !members.joint => MembershipChange::TransferLeadership(*candidate),
+            Some(candidate) if transfers_first => MembershipChange::TransferLeadership(*candidate),
             _ => {
                 let voters: BTreeSet<_> = target.iter().copied().chain([members.leader]).collect();
                 // If the voters already match, only a transfer target is missing.
@@ -169,7 +191,9 @@ fn next_voter_change(
         .chain(target.iter().filter(|id| members.caught_up.contains(id)))
         .copied()
         .collect();
-    if allow_partial && (partial != members.voters || members.joint) {
+    // Only a small group needs each voter that it can get. A fourth one tolerates no more failures than three.
+    let is_useful = partial != members.voters && members.voters.len() < REPLICATION_FACTOR;
+    if allow_partial && (is_useful || members.joint) {
         return set_voters(partial, members);
     }
     MembershipChange::Wait

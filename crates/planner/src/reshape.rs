@@ -17,10 +17,11 @@ use std::mem::{Discriminant, discriminant};
 
 use machine::record::meta::{ClusterMap, MoveState, NodeState, SlotMove};
 use machine::record::slot_set::{SlotSet, all_slots};
-use types::limits::{DEFAULT_PARTITIONS, PARTITIONS, REPLICATION_FACTOR};
+use types::limits::{DEFAULT_PARTITIONS, PARTITIONS};
 use types::{NodeId, PartitionId, Slot};
 
 use crate::split::plan_split;
+use crate::zones::VoterTargets;
 
 /// A partition with fewer writes per second is idle.
 const IDLE_WRITES: u64 = 10;
@@ -323,8 +324,7 @@ impl Hysteresis {
         now_ms: u64,
     ) -> Option<Reshape> {
         self.record(load, verdicts, policy, now_ms);
-        let active = map.nodes.iter().filter(|node| node.state() == NodeState::Active);
-        let can_replicate = load.nodes.len() >= active.count().min(REPLICATION_FACTOR);
+        let can_replicate = load.nodes.len() >= VoterTargets::new(map).data;
         if !can_replicate || map.moves().iter().filter(|entry| entry.is_active()).count() >= policy.max_moves
         {
             return None;

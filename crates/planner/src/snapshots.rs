@@ -14,6 +14,9 @@
 //! 4. The node that took the previous snapshot, because only it can reuse the uploaded files.
 //! 5. The node with the fewest attempts in flight.
 //!
+//! A task whose partition has no leader waits for an election, and then fails for good, so that the set is published
+//! without it and the partition can be recovered.
+//!
 //! Invariant: assignments never exceed the per-node or cluster-wide limit, and every task ends, either with a
 //! snapshot or after too many failures. Checked by the property test in `snapshots/tests/world.rs`.
 
@@ -28,6 +31,7 @@ use machine::record::snapshot::{
     Assign, Cause, Change, Fail, Failure, FailureCause, Finish, JobState, LatestSnapshot, RunningAttempt,
     Snapshots, Task, TaskAssignment, TaskFailure,
 };
+use types::epoch::PARTIAL_SETS_SINCE;
 use types::{NamespaceId, NodeId, PartitionId, ReplicaId};
 
 use crate::input::{ObservedCluster, ObservedPartition};
@@ -37,6 +41,11 @@ pub use schedule::due_snapshots;
 /// Maximum backoff after a repository error. An attempt retries transient errors itself, so a longer one would
 /// only delay the failure of a job whose error is permanent.
 const REPOSITORY_BACKOFF_MS: u64 = 200;
+
+/// Time without a leader after which a partition counts as having no quorum. Elections take a fraction of it.
+const QUORUM_WAIT_MS: u64 = 10_000;
+/// The least that a task waits for such a partition. Observations between jobs are sparse, and may have missed a leader.
+const ELECTION_WAIT_MS: u64 = 3_000;
 
 /// Limits and timeouts for scheduling snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +103,8 @@ pub struct ObservedSnapshots {
     pub namespace_partitions: BTreeMap<NamespaceId, BTreeSet<PartitionId>>,
     /// Attempts that have made no progress for a long time, or that their reachable node does not know about.
     pub stalled: BTreeSet<u64>,
+    /// For how long no leader with a quorum has been seen, for each partition that has none.
+    pub leaderless_ms: BTreeMap<PartitionId, u64>,
 }
 
 /// Inputs to [`plan_snapshots`] and [`due_snapshots`].
@@ -144,6 +155,8 @@ pub fn plan_snapshots(input: SnapshotInput<'_>, limits: &SnapshotLimits) -> Snap
     for task in &input.snapshots.tasks {
         if let Some(running) = &task.running {
             planner.check_attempt(task, running);
+        } else {
+            planner.check_quorum(task);
         }
     }
     let max_attempts = input.snapshots.counters.attempts_max();
@@ -217,6 +230,26 @@ impl<'a> SnapshotPlanner<'a> {
         self.fail(task, node, FailureCause::NodeLost, text);
     }
 
+    /// For how long a task's partition has had no leader, if the cluster can take a set without it.
+    fn leaderless_ms(&self, task: &Task) -> Option<u64> {
+        let found = self
+            .input
+            .partitions
+            .leaderless_ms
+            .get(&PartitionId(task.partition));
+        found
+            .copied()
+            .filter(|_| self.input.map.version() >= PARTIAL_SETS_SINCE)
+    }
+
+    /// Fails a waiting task whose partition has no quorum, whatever its backoff and the limits.
+    fn check_quorum(&mut self, task: &Task) {
+        let is_lost = self.leaderless_ms(task).is_some_and(|ms| ms >= QUORUM_WAIT_MS);
+        if is_lost && self.since(task.started_ms) >= ELECTION_WAIT_MS {
+            self.fail(task, 0, FailureCause::NoQuorum, "partition has no quorum".into());
+        }
+    }
+
     fn fail(&mut self, task: &Task, node: u64, cause: FailureCause, text: String) {
         let cause = cause as i32;
         self.plan.fail.push(TaskFailure {
@@ -253,6 +286,7 @@ impl<'a> SnapshotPlanner<'a> {
         let tasks = self.input.snapshots.tasks.iter();
         let mut waiting: Vec<&Task> = tasks
             .filter(|task| task.running.is_none() && self.since(task.since_ms) >= self.backoff_ms(task))
+            .filter(|task| self.leaderless_ms(task).is_none())
             .collect();
         waiting.sort_by_key(priority);
         waiting

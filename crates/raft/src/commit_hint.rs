@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use types::ReplicaId;
+use types::injected_bug::{self, InjectedBug};
 
 use crate::error::ReadError;
 use crate::read::{self, ReadPoint};
@@ -54,7 +55,10 @@ impl CommitHints {
     /// Builds the append for a hint. Returns `None` if it is a duplicate or not from this replica's leader.
     fn make_append(&self, vote: Vote, replica: ReplicaId, point: ReadPoint) -> Option<AppendRequest> {
         let leader = vote.leader_id;
-        let hinted_by = (point.term, point.leader.0);
+        let mut hinted_by = (point.term, point.leader.0);
+        if injected_bug::is_enabled(InjectedBug::HintByTerm) {
+            hinted_by = (point.term, leader.node_id);
+        }
         let follows = vote.committed && (leader.term, leader.node_id) == hinted_by && point.leader != replica;
         if !follows || self.0.fetch_max(point.index, Ordering::Relaxed) >= point.index {
             return None;

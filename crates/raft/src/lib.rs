@@ -52,6 +52,6 @@ pub use offers::SnapshotOffer;
 pub use peer::{FRAME_BYTES_MAX, KnownPeer, PeerState, PeerStatus};
 pub use propose::{Priority, Proposed};
 pub use read::ReadPoint;
-pub use replica::{CommittedBatch, CommittedLog, LogIndexes, Replica, ReplicaStatus};
+pub use replica::{CommittedBatch, CommittedLog, LogIndexes, LogTail, Replica, ReplicaStatus};
 pub use state_machine::{ApplyProgress, ReplicaStopped, StateMachine};
 pub use storage_errors::StorageErrorHandler;

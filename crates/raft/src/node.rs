@@ -18,7 +18,7 @@ use env::Env;
 use futures::future::BoxFuture;
 use proto::peer::peer_server::PeerServer;
 use proto::peer::{Frame, Kind, Lane};
-use storage::{LogStats, LogStore, PartitionStore, PartitionStores};
+use storage::{LogStats, LogStore, PartitionStore, PartitionStores, Stores};
 use telemetry::Span;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -36,7 +36,7 @@ use crate::log_store::{ReplicaLog, wait_durable};
 use crate::network::{AvailableSpace, Network};
 use crate::offers::SnapshotOffers;
 use crate::peer::{
-    GrpcTransport, KnownPeer, LaneTransport, LocalIdentity, PeerService, PeerStatus, PeersStats,
+    ForeignPeer, GrpcTransport, KnownPeer, LaneTransport, LocalIdentity, PeerService, PeerStatus, PeersStats,
     SILENT_AFTER, frame,
 };
 use crate::propose;
@@ -388,6 +388,19 @@ impl Node {
     /// exit.
     pub fn fatal_refusal(&self) -> watch::Receiver<Option<String>> {
         self.network.peers.fatal_refusal()
+    }
+
+    /// See [`crate::peer::Peers::foreign_peer`].
+    pub fn foreign_peer(&self) -> watch::Receiver<Option<ForeignPeer>> {
+        self.network.peers.foreign_peer()
+    }
+
+    /// The log and the state stores, in which a replica can be prepared before it is opened.
+    pub fn stores(&self) -> Stores {
+        Stores {
+            log: self.log.clone(),
+            partitions: self.stores.clone(),
+        }
     }
 
     /// Calls another node's [`RequestHandler`]. `request_id` identifies the originating client request, if

@@ -45,7 +45,7 @@ pub use frames::{frame, reply_frame};
 pub use handshake::{
     KnownPeer, LastAccepted, LocalIdentity, MapEntry, Refusal, RefusalKind, check_cluster, check_node,
 };
-pub use peers::{Peers, PeersConfig};
+pub use peers::{ForeignPeer, Peers, PeersConfig};
 pub use request::Reply;
 pub use service::{FrameHandler, PeerService};
 pub use transport::{GrpcTransport, InboundStream, LaneTransport, OutboundStream, TransportError};

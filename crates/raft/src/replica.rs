@@ -42,7 +42,7 @@ use crate::storage_errors::{CheckedView, StorageErrorHandler};
 use crate::ticks::LeaderContact;
 use crate::types::{LeaderId, Metrics, Raft, TypeConfig};
 
-pub use committed::{CommittedBatch, CommittedLog};
+pub use committed::{CommittedBatch, CommittedLog, LogTail};
 pub use status::{LogIndexes, ReplicaStatus};
 
 /// Proposal counters, summed over all groups of a node.
@@ -165,6 +165,7 @@ impl Group {
         let matched = metrics.replication.iter().flatten();
         let ended = self.progress.is_stopped();
         let running = metrics.running_state.as_ref().err().map(ToString::to_string);
+        let committed = metrics.committed_membership_config.membership();
         ReplicaStatus {
             leader: metrics.current_leader.map(at).filter(|_| !ended),
             is_leader: metrics.state.is_leader() && !ended,
@@ -176,6 +177,7 @@ impl Group {
             learners: membership.non_write_voter_ids().map(at).collect(),
             is_joint: membership.get_joint_config().len() > 1,
             quorums: membership.get_joint_config().iter().map(ids).collect(),
+            committed_quorums: committed.get_joint_config().iter().map(ids).collect(),
             matched: matched
                 .map(|(id, log)| (ReplicaId(*id), log.map_or(0, |log| log.index)))
                 .collect(),

@@ -42,6 +42,8 @@ pub enum Kind {
     Archived = b'A' as isize,
     /// A segment of the log archive.
     Segment = b'L' as isize,
+    /// The marks of the log archive's idle partitions.
+    Marks = b'K' as isize,
     /// Blocks publishing under its name; see `intent`. It is smaller than any valid manifest.
     Tombstone = b'V' as isize,
 }

@@ -3,16 +3,19 @@
 //! ```text
 //! CLUSTER/log/P/LAST-UNTIL-AFTER-FROM-ATTEMPT   a segment: partition P's entries after index AFTER, up to LAST
 //! CLUSTER/log/owners/TIME-P-HAS                 from TIME on, partition P has slots (1) or none (0)
+//! CLUSTER/log/marks/NODE                        until when each idle partition had no new entry; see `marks`
 //! ```
 //!
-//! The names alone tell which times can be restored; see [`LogArchive`]. Segments are immutable, and may overlap, because
+//! The names and the marks tell which times can be restored; see [`LogArchive`]. Segments are immutable, and may overlap, because
 //! any replica may upload committed entries. See `docs/design/log-archive.md`.
 
 mod coverage;
+mod marks;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -21,6 +24,7 @@ use object_store::path::Path;
 use types::{PartitionId, limits};
 
 pub use coverage::{Chain, LogArchive};
+pub use marks::{Mark, Marks};
 
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
@@ -257,12 +261,42 @@ impl Repository {
 
     /// Lists the archive, or only what follows the set `after`.
     pub async fn log_archive(&self, after: Option<&SetManifest>) -> Result<LogArchive, Error> {
+        // The marks are read first, because they are written after the segments that they continue.
+        let marks = self.all_marks().await?;
+        Ok(self.list_archive(after, |_| true).await?.with_marks(&marks))
+    }
+
+    /// Like [`Repository::log_archive`], but makes no request for a partition that has been idle from its snapshot until
+    /// one of `times_ms`. The result may lack what follows those times.
+    pub async fn log_archive_until(
+        &self,
+        set: &SetManifest,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<LogArchive, Error> {
+        let marks = self.all_marks().await?;
+        let is_idle = |partition: PartitionId| {
+            let mut own = marks.iter().filter_map(|marks| marks.get(&partition));
+            own.any(|mark| set.index_of(partition) == Some(mark.index) && times_ms.contains(&mark.until_ms))
+        };
+        let archive = self
+            .list_archive(Some(set), |partition| !is_idle(partition))
+            .await?;
+        Ok(archive.with_marks(&marks))
+    }
+
+    /// Lists the changes of owners and the segments of some partitions.
+    async fn list_archive(
+        &self,
+        after: Option<&SetManifest>,
+        is_wanted: impl Fn(PartitionId) -> bool,
+    ) -> Result<LogArchive, Error> {
         let mut archive = LogArchive::default();
         let root = self.names.path(format_args!("log"));
-        let partitions: Vec<PartitionId> = self.list_prefixes(Some(root)).await?;
+        let mut partitions: Vec<PartitionId> = self.list_prefixes(Some(root)).await?;
         if partitions.is_empty() {
             return Ok(archive);
         }
+        partitions.retain(|partition| is_wanted(*partition));
         let list = |partition| async move {
             let index = after.and_then(|set| set.index_of(partition)).unwrap_or(0);
             Ok::<_, Error>((partition, self.segments(partition, index).await?))
@@ -286,7 +320,7 @@ impl Repository {
         let Some(oldest_ms) = sets.iter().map(|set| set.created_wall_ms).min() else {
             return Ok(Vec::new());
         };
-        let archive = self.log_archive(None).await?;
+        let archive = self.list_archive(None, |_| true).await?;
         let mut deleted = Vec::new();
         for partition in archive.segments.keys() {
             let obsolete = archive.obsolete(*partition, sets);

@@ -94,7 +94,7 @@ pub struct File {
     pub keyed_hash: Bytes,
 }
 
-/// Describes a set: a snapshot of every partition, plus the cluster map.
+/// Describes a set: a snapshot of every partition that had a quorum, plus the cluster map.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetManifest {
     /// The cluster id.
@@ -121,6 +121,9 @@ pub struct SetManifest {
     /// The ids of the keys that encrypt the set and its snapshots. Filled in when an encrypted set is published.
     #[prost(string, repeated, tag = "8")]
     pub key_ids: Vec<String>,
+    /// The partitions of the map that have no snapshot, because they had no quorum. Sorted.
+    #[prost(uint32, repeated, tag = "9")]
+    pub missing_partitions: Vec<u32>,
 }
 
 /// A set's reference to one snapshot.
@@ -218,6 +221,16 @@ impl SetManifest {
             return Err(Cause::Corrupt(format!("the manifest is for set {}", self.number)));
         }
         Ok(())
+    }
+
+    /// Whether the set lacks a partition.
+    pub fn is_partial(&self) -> bool {
+        !self.missing_partitions.is_empty()
+    }
+
+    /// Whether the set lacks this partition, although it existed.
+    pub fn lacks(&self, partition: PartitionId) -> bool {
+        self.missing_partitions.contains(&partition.0)
     }
 
     /// The log index of a partition's snapshot, if the set has one.

@@ -38,6 +38,20 @@ impl Retention {
             .map(|candidate| candidate.id)
             .collect()
     }
+
+    /// Like [`Retention::expired`], for sets. A partial set displaces no complete one, but any newer set counts against it.
+    pub fn expired_sets<Id: Copy + Ord>(
+        &self,
+        mut candidates: Vec<RetentionCandidate<Id>>,
+        is_partial: impl Fn(&Id) -> bool,
+    ) -> Vec<Id> {
+        let mut expired = self.expired(candidates.clone());
+        expired.retain(&is_partial);
+        candidates.retain(|candidate| !is_partial(&candidate.id));
+        expired.extend(self.expired(candidates));
+        expired.sort_by_key(|id| Reverse(*id));
+        expired
+    }
 }
 
 #[cfg(test)]
@@ -62,5 +76,20 @@ mod tests {
         check(9, 0, &[], &[]);
         check(0, 0, &[], &[5, 4, 3, 2, 1]);
         check(1, 1000, &[], &[]);
+    }
+
+    #[test]
+    fn partial_sets_expire_but_displace_no_complete_one() {
+        let expired = |partial: &[u64]| {
+            let candidates = (1..=6u64).map(|id| RetentionCandidate {
+                id,
+                age_ms: 0,
+                exempt: false,
+            });
+            Retention { last: 2, age_ms: 0 }.expired_sets(candidates.collect(), |id| partial.contains(id))
+        };
+        assert_eq!(expired(&[4, 5, 6]), [4, 1]);
+        assert_eq!(expired(&[4]), [4, 3, 2, 1]);
+        assert_eq!(expired(&[2, 3, 4, 5, 6]), [4, 3, 2]);
     }
 }

@@ -184,7 +184,11 @@ impl Sweep<'_> {
                 exempt: self.is_within_grace_period(entry),
             })
         });
-        let expired = repository.config.retention.expired(candidates.collect());
+        let is_partial = |id: &SetId| self.sets[id].is_partial();
+        let expired = repository
+            .config
+            .retention
+            .expired_sets(candidates.collect(), is_partial);
         let (only_pinned, mut to_delete): (BTreeSet<SetId>, BTreeSet<SetId>) =
             expired.into_iter().partition(|id| pins.contains(id));
         self.only_pinned = only_pinned;

@@ -35,7 +35,7 @@ fn register(
     let authorizer = auth::register(registry, &config.auth);
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
-    cluster::register(registry, &config.balancer);
+    cluster::register(registry, &config.balancer, auth::may_see);
     cluster::register_diagnostics(registry, config.to_redacted_toml());
     cluster::register_housekeeping(registry);
     entity_service::register(registry);

@@ -83,7 +83,9 @@ impl RestoreJump {
 /// 14. Rollouts between templates, typed reasons, artifacts, gates on traffic and waves by policy. Restore epochs from
 ///     the clock, roles that belong to one token, and join tokens. Journals and overflowing mailboxes of entities.
 ///     Lease renewals from the leader's memory. Moves of slots, and the cluster's time, on which the log archive relies.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(14);
+/// 15. Zones, five voters, the replacement of lost nodes, the recovery of one partition, and sets that lack a partition.
+///     Raft terms and indexes that clients see continue across moves.
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(15);
 
 /// The first version with snapshot jobs.
 pub const SNAPSHOT_JOBS_SINCE: ClusterVersion = ClusterVersion(2);
@@ -163,6 +165,21 @@ pub const LOG_ARCHIVE_SINCE: ClusterVersion = ClusterVersion(14);
 
 /// The first version with roles that belong to one token, and with join tokens.
 pub const TOKEN_ROLES_SINCE: ClusterVersion = ClusterVersion(14);
+
+/// The first version with zones, five voters and lost nodes, and whose moves swap two voters in one change.
+pub const ZONES_SINCE: ClusterVersion = ClusterVersion(15);
+
+/// The first version that removes a node that still holds replicas, and recovers one partition.
+pub const PARTITION_RECOVERY_SINCE: ClusterVersion = ClusterVersion(15);
+
+/// The first version that publishes a set without the partitions that have no quorum.
+pub const PARTIAL_SETS_SINCE: ClusterVersion = ClusterVersion(15);
+
+/// The first version whose log archive marks all idle partitions in one object.
+pub const SHARED_MARKS_SINCE: ClusterVersion = ClusterVersion(15);
+
+/// The first version whose etcd API reports Raft terms and indexes that never fall when a namespace moves.
+pub const CONTINUOUS_TERMS_SINCE: ClusterVersion = ClusterVersion(15);
 
 #[cfg(test)]
 mod tests {

@@ -138,6 +138,20 @@ injected_bugs! {
     RestartNeedsController = "restart-needs-controller",
     /// The instances of silent hosts are replaced, however many those are.
     SilenceTakenForDeath = "silence-taken-for-death",
+    /// A lost node does not count when the number of voters is decided.
+    LostShrinksGroup = "lost-shrinks-group",
+    /// A replica replaces a voter before it has caught up.
+    PromotedEarly = "promoted-early",
+    /// Rebalancing moves a voter whatever that does to the zones.
+    RebalanceIgnoresZones = "rebalance-ignores-zones",
+    /// The meta leader removes a silent node instead of marking it as lost.
+    LostNodeRemoved = "lost-node-removed",
+    /// The status counts unreachable voters among those that would survive a failure.
+    DeadVotersCounted = "dead-voters-counted",
+    /// A namespace's Raft term and index start anew when it moves.
+    TermRestarts = "term-restarts",
+    /// A follower accepts a commit hint from any leader of its term.
+    HintByTerm = "hint-by-term",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

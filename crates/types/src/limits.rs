@@ -184,8 +184,21 @@ pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;
 /// Maximum free space above the disk reserve that is required before writes resume, in bytes. The actual
 /// margin is half the reserve if that is smaller.
 pub const DISK_MARGIN_BYTES: u64 = 128 * 1024 * 1024;
-/// Number of voting replicas per partition, if the cluster has enough nodes.
+/// Default number of voting replicas per partition, if the cluster has enough nodes.
 pub const REPLICATION_FACTOR: usize = 3;
+/// The other number of voting replicas that a cluster can be set to. The meta partition takes it whenever it can.
+pub const HIGH_REPLICATION_FACTOR: usize = 5;
+/// Default time after which the replicas of a silent node are replaced, in milliseconds.
+pub const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
+/// Minimum of that time, in milliseconds.
+pub const REPLACE_AFTER_MIN_MS: u64 = 5_000;
+/// Time for which a lost node must be back before it receives replicas, in milliseconds. If replicas are replaced
+/// sooner, that time applies.
+pub const PROBATION_MS: u64 = 5 * 60 * 1000;
+/// Number of replicas that one node receives at a time in place of lost ones.
+pub const REPAIRS_PER_NODE: usize = 2;
+/// Maximum length of a node's zone, in bytes.
+pub const ZONE_BYTES: usize = 63;
 /// Default number of revisions that automatic compaction retains in a namespace.
 pub const RETAIN_REVISIONS: i64 = 1_000_000;
 /// Default number of revisions that automatic compaction retains in a service's key space. It is low because

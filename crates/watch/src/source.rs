@@ -51,8 +51,8 @@ pub trait WatchSource: Send + Sync + 'static {
         partition: PartitionId,
         body: Bytes,
     ) -> Result<mpsc::Receiver<Result<Bytes, ServerError>>, ServerError>;
-    /// Returns the partition's latest known Raft term, or 0 if none is known.
-    fn term(&self, partition: PartitionId) -> u64;
+    /// Returns the latest known Raft term at a location, as clients see it.
+    fn term(&self, location: Location) -> u64;
     /// Returns the cluster id and node id for response headers.
     fn identity(&self) -> (u64, u64);
 }
@@ -135,8 +135,8 @@ impl WatchSource for Core {
         self.open_stream(Kind::Watch, partition, body).await
     }
 
-    fn term(&self, partition: PartitionId) -> u64 {
-        self.leaders().get(partition).term
+    fn term(&self, location: Location) -> u64 {
+        self.client_term(location, self.leaders().highest_term(location.partition))
     }
 
     fn identity(&self) -> (u64, u64) {

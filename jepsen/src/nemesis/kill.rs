@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 
-use super::{ActiveFault, Nemesis, target};
+use super::{ActiveFault, Nemesis, minority};
 use crate::cluster::Cluster;
 use workload::random::RandomStream;
 
-/// Sends SIGKILL to one process, or occasionally to all.
+/// Sends SIGKILL to a minority of the voters, or occasionally to all.
 pub struct Kill;
 
 impl Nemesis for Kill {
@@ -15,7 +15,7 @@ impl Nemesis for Kill {
     }
 
     fn description(&self) -> &'static str {
-        "kill -9: a leader, a random node, or occasionally all nodes"
+        "kill -9: a leader, a random node, two with five voters, or occasionally all nodes"
     }
 
     fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
@@ -23,7 +23,7 @@ impl Nemesis for Kill {
         let victims = if rng.once_in(6) {
             running
         } else {
-            target(cluster, rng, &running).into_iter().collect()
+            minority(cluster, rng, &running)
         };
         if victims.is_empty() {
             return Ok(None);

@@ -28,7 +28,7 @@ impl Nemesis for Members {
         }
         let via = *rng.pick(&active);
         match rng.below(3) {
-            1 if nodes > 3 => Ok(move_replica(cluster, rng, via)),
+            1 if nodes > cluster.shape.voters => Ok(move_replica(cluster, rng, via)),
             2 if nodes > 3 => Ok(drain(cluster, rng, via)),
             _ => Ok(transfer_all_leaders(cluster, rng, via)),
         }
@@ -86,14 +86,16 @@ fn replica_nodes(listed: &Value) -> Vec<u64> {
 }
 
 /// Drains a node. Healing undrains it.
-fn drain(cluster: &Cluster, rng: &mut RandomStream, via: usize) -> Option<ActiveFault> {
+fn drain(cluster: &mut Cluster, rng: &mut RandomStream, via: usize) -> Option<ActiveFault> {
     let node = rng.pick(&cluster.controllers).node;
+    cluster.active_drains += 1;
     let started = cluster.run_cli(via, &["nodes", "drain", &node.to_string(), "--detach"]);
     let evidence = started.is_ok().then(|| "the drain was accepted".to_owned());
     ActiveFault::new(
         rng.between(2000, 10_000),
         format!("drain [{node}]"),
         move |cluster| {
+            cluster.active_drains -= 1;
             cluster.drained.push(node);
             // If this fails now, it is retried while waiting for convergence.
             cluster.undrain();

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rustix::process::Signal;
 
-use super::{ActiveFault, Nemesis, target};
+use super::{ActiveFault, Nemesis, minority};
 use crate::cluster::Cluster;
 use workload::random::RandomStream;
 
@@ -16,7 +16,7 @@ impl Nemesis for Pause {
     }
 
     fn description(&self) -> &'static str {
-        "SIGSTOP, then SIGCONT: a leader, a random node, or occasionally all nodes"
+        "SIGSTOP, then SIGCONT: a leader, a random node, two with five voters, or occasionally all nodes"
     }
 
     fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
@@ -24,7 +24,7 @@ impl Nemesis for Pause {
         let victims = if rng.once_in(8) {
             active
         } else {
-            target(cluster, rng, &active).into_iter().collect()
+            minority(cluster, rng, &active)
         };
         if victims.is_empty() {
             return Ok(None);

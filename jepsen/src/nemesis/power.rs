@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 
-use super::{ActiveFault, Nemesis, target};
+use super::{ActiveFault, Nemesis, minority};
 use crate::cluster::Cluster;
 use workload::random::RandomStream;
 
-/// Cuts the power of one node, or of all nodes simultaneously.
+/// Cuts the power of a minority of the voters, or of all nodes simultaneously.
 pub struct Power;
 
 impl Nemesis for Power {
@@ -15,7 +15,7 @@ impl Nemesis for Power {
     }
 
     fn description(&self) -> &'static str {
-        "kill -9 and loss of some or all unsynced writes, on one node or on all nodes"
+        "kill -9 and loss of some or all unsynced writes, on one node, on two with five voters, or on all"
     }
 
     fn inject(&self, cluster: &mut Cluster, rng: &mut RandomStream) -> Result<Option<ActiveFault>> {
@@ -23,7 +23,7 @@ impl Nemesis for Power {
         let victims = if rng.once_in(3) {
             running
         } else {
-            target(cluster, rng, &running).into_iter().collect()
+            minority(cluster, rng, &running)
         };
         if victims.is_empty() {
             return Ok(None);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use holdfast_client::{Client, Error, ErrorKind, NodeId, Options};
+use anyhow::Result;
+use holdfast_client::{Client, Error, ErrorKind, NodeId};
 
 use super::{ActiveFault, Nemesis, target};
 use crate::cluster::Cluster;
@@ -44,8 +44,7 @@ impl Nemesis for Wipe {
         let text = format!("wipe [{}]: node {old} becomes {new}", victim + 1);
         Ok(ActiveFault::new(rng.between(50, 5000), text, move |cluster| {
             cluster.controllers[victim].release()?;
-            let operator = Client::with_credentials(cluster.endpoints(), Options::default(), cluster.admin());
-            let removal = remove(operator.context("cannot create a client")?, NodeId(old));
+            let removal = remove(cluster.operator()?, NodeId(old));
             cluster.removals.push((old, tokio::spawn(removal)));
             Ok(evidence)
         }))

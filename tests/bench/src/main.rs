@@ -58,14 +58,17 @@ pub struct Options {
     /// The Holdfast binary to measure.
     #[arg(long)]
     holdfast: PathBuf,
-    /// An etcd binary to compare with; repeatable. `throughput` and `listing` report the best one, other parts
-    /// use the first.
+    /// An etcd binary to compare with; repeatable. `throughput`, `voters` and `listing` report the best one, other
+    /// parts use the first.
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     etcd: Vec<PathBuf>,
     /// Another Holdfast binary to run in alternation in `throughput`; repeatable. Its results are only
     /// logged.
     #[arg(long, value_name = "PROGRAM")]
     beside: Vec<PathBuf>,
+    /// The binary of a release, for `release`.
+    #[arg(long, value_name = "PROGRAM")]
+    released: Option<PathBuf>,
     /// The s3s-fs binary, used as the S3 server for snapshots.
     #[arg(long, default_value = "s3s-fs", value_name = "PROGRAM")]
     s3: PathBuf,
@@ -87,7 +90,8 @@ pub struct Options {
     /// Duration of each round in seconds.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Number of keys in the restart, restore and sustained-write benchmarks, and kilobytes of the largest move.
+    /// Number of keys in the restart, restore and sustained-write benchmarks, and kilobytes of the largest move and of
+    /// the rebuild.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
     /// Duration of `amplification`. The default overwrites more keys than there are, so that every level is
@@ -137,6 +141,10 @@ pub struct Options {
 enum Part {
     /// Throughput and latency of common loads, compared with etcd.
     Throughput,
+    /// Puts and gets with five voters, compared with five etcd members.
+    Voters,
+    /// Puts with three voters, compared with the --released binary.
+    Release,
     /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
     Security,
     /// Scaling of puts and gets with the size of values.
@@ -153,7 +161,7 @@ enum Part {
     Amplification,
     /// Time to serve again after kill -9, with many keys.
     Restart,
-    /// Write outage when a leader's node is killed, frozen or stopped gracefully.
+    /// Write outage when a leader's node is killed, frozen or stopped gracefully, and when two of five are killed.
     Failover,
     /// A thousand watchers of one range.
     Watchers,
@@ -167,6 +175,8 @@ enum Part {
     SnapshotsLarge,
     /// Impact on clients of building a 1 GB replica.
     Replica,
+    /// Impact on clients of rebuilding a lost controller's 1 GB.
+    Rebuild,
     /// Pauses, failures and memory use while namespaces move, and the impact on other clients.
     Moves,
     /// Put rate with the log archive, and the writes that the loss of a whole cluster loses.
@@ -270,6 +280,8 @@ impl Part {
     async fn measure(self, options: &Options) -> anyhow::Result<report::Section> {
         match self {
             Part::Throughput => measure::throughput::run(options).await,
+            Part::Voters => measure::voters::five(options).await,
+            Part::Release => measure::voters::against_release(options).await,
             Part::Security => measure::security::run(options).await,
             Part::Values => measure::curves::value_curve(options).await,
             Part::Partitions => measure::curves::partition_curve(options).await,
@@ -285,6 +297,7 @@ impl Part {
             Part::SnapshotsFar => measure::snapshots::permits::small(options).await,
             Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
             Part::Replica => measure::snapshots::replica::run(options).await,
+            Part::Rebuild => measure::snapshots::rebuild::run(options).await,
             Part::Moves => measure::snapshots::moves::run(options).await,
             Part::Archive => measure::snapshots::archive::run(options).await,
             Part::Scaling => measure::scaling::run(options).await,

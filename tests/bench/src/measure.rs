@@ -15,6 +15,7 @@ pub mod snapshots;
 pub mod stateful;
 pub mod sustained;
 pub mod throughput;
+pub mod voters;
 pub mod watchers;
 
 use std::time::Duration;

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use holdfast_tls::Tls;
 use testkit::Wait;
 use testkit::launch::Process;
-use types::limits::DEFAULT_PARTITIONS;
+use types::limits::{DEFAULT_PARTITIONS, HIGH_REPLICATION_FACTOR};
 
 use crate::kv::Connection;
 use crate::process::{self, Signal};
@@ -26,6 +26,8 @@ const HISTORY: &str = "1000000";
 const QUOTA_BYTES: &str = "8589934592";
 /// Default number of nodes in a cluster.
 pub const NODES: usize = 3;
+/// Number of nodes in the largest cluster.
+const MAX_NODES: u16 = 6;
 /// Holdfast with the number of partitions that it has by default.
 pub const DEFAULT_CLUSTER: Kind = Kind::Holdfast {
     partitions: DEFAULT_PARTITIONS,
@@ -113,12 +115,7 @@ impl System {
                 };
                 System::start_holdfast(options, &setup).await
             }
-            Kind::Etcd { which } => {
-                let (dir, base) = allocate_dir_and_port(options, "etcd")?;
-                let system = start_etcd(&options.etcd[which], dir, base, None)?;
-                system.wait_serving(None).await?;
-                Ok(system)
-            }
+            Kind::Etcd { which } => System::start_etcd_members(options, which, NODES).await,
             Kind::Ceiling => {
                 let (dir, base) = allocate_dir_and_port(options, "ceiling")?;
                 let system = start_ceiling(dir, base)?;
@@ -142,11 +139,44 @@ impl System {
         Ok(system)
     }
 
+    /// Starts five controllers, and waits until each votes in every partition.
+    pub async fn start_with_five_voters(options: &Options) -> anyhow::Result<System> {
+        let setup = Setup::new(HIGH_REPLICATION_FACTOR, DEFAULT_PARTITIONS);
+        let system = System::start_holdfast(options, &setup).await?;
+        let cluster = holdfast_client::Client::new(&system.endpoints, holdfast_client::Options::default())?;
+        cluster
+            .set_replication(Some(HIGH_REPLICATION_FACTOR as u32), None)
+            .await?;
+        let replicated = START_WAIT.retry(async || {
+            let survivability = cluster.status().await?.survivability.unwrap_or_default();
+            ensure!(
+                survivability.node_failures == 2,
+                "partition {} has too few voters",
+                survivability.limiting_partition
+            );
+            Ok(())
+        });
+        replicated.await?;
+        Ok(system)
+    }
+
+    /// Starts an empty cluster of one of the `--etcd` binaries, and waits until it serves.
+    pub async fn start_etcd_members(
+        options: &Options,
+        which: usize,
+        members: usize,
+    ) -> anyhow::Result<System> {
+        let (dir, base) = allocate_dir_and_port(options, "etcd")?;
+        let system = start_etcd(&options.etcd[which], members, dir, base, None)?;
+        system.wait_serving(None).await?;
+        Ok(system)
+    }
+
     /// Starts an empty cluster of the first etcd with mutual TLS, and waits until it serves.
     pub async fn start_secure_etcd(options: &Options) -> anyhow::Result<System> {
         let (dir, base) = allocate_dir_and_port(options, "etcd")?;
         let authority = Authority::init(options, &dir)?;
-        let system = start_etcd(&options.etcd[0], dir, base, Some(authority.etcd_flags()?))?;
+        let system = start_etcd(&options.etcd[0], NODES, dir, base, Some(authority.etcd_flags()?))?;
         system
             .wait_serving(Some(&Tls::load(authority.files(tls::ADMIN))?))
             .await?;
@@ -258,11 +288,11 @@ async fn put_once(endpoint: &str, tls: Option<&Tls>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Finds a base port, below the ephemeral range, at which the ports of a three-node cluster are free.
+/// Finds a base port, below the ephemeral range, at which the ports of any cluster are free.
 fn free_base_port() -> anyhow::Result<u16> {
     let first = 20_000 + (std::process::id() % 100) as u16 * 100;
     let free = |base: u16| {
-        let ports = (0..NODES as u16).flat_map(|node| (0..3).map(move |port| base + node * 10 + port));
+        let ports = (0..MAX_NODES).flat_map(|node| (0..3).map(move |port| base + node * 10 + port));
         ports
             .map(|port| std::net::TcpListener::bind(("127.0.0.1", port)))
             .all(|bound| bound.is_ok())
@@ -333,11 +363,17 @@ fn start_ceiling(dir: PathBuf, base: u16) -> anyhow::Result<System> {
     Ok(system)
 }
 
-fn start_etcd(program: &Path, dir: PathBuf, base: u16, tls: Option<Vec<String>>) -> anyhow::Result<System> {
+fn start_etcd(
+    program: &Path,
+    members: usize,
+    dir: PathBuf,
+    base: u16,
+    tls: Option<Vec<String>>,
+) -> anyhow::Result<System> {
     let scheme = if tls.is_some() { "https" } else { "http" };
     let client = |node: u16| format!("{scheme}://127.0.0.1:{}", base + node * 10);
     let peer = |node: u16| format!("{scheme}://127.0.0.1:{}", base + node * 10 + 1);
-    let nodes = 0..NODES as u16;
+    let nodes = 0..members as u16;
     let cluster: Vec<String> = nodes
         .clone()
         .map(|node| format!("n{node}={}", peer(node)))

@@ -16,6 +16,7 @@ pub mod history;
 pub mod lease;
 pub mod linear;
 pub mod lock;
+pub mod membership;
 pub mod monotonic;
 #[cfg(test)]
 mod numbers;

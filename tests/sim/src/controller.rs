@@ -50,6 +50,8 @@ pub enum ProcessExit {
 pub struct Controller {
     /// The host name.
     pub name: String,
+    /// The zone of its machine. Empty if it has none.
+    pub zone: String,
     /// The disk, which survives restarts.
     pub disk: Arc<MemoryDisk>,
     /// The deviation of the node's clocks.
@@ -91,6 +93,7 @@ impl Controller {
         let name = format!("node-{id}");
         let mut config = Config::default();
         config.node.data_dir = "memory".into();
+        config.node.zone = plan.layout.zone(id as usize - 1).to_owned();
         listen_on(&mut config, &name);
         config.raft = plan.timing.clone();
         config.limits.watch_progress_ms = 1000;
@@ -129,6 +132,7 @@ impl Controller {
         Arc::new(Controller {
             id: AtomicU64::new(id),
             name,
+            zone: config.node.zone.clone(),
             disk,
             skew,
             sync_delay: Mutex::new(plan.sync_delay.clone()),

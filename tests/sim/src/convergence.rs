@@ -1,9 +1,11 @@
-//! The convergence check: every partition has a leader and enough voters, and its replicas have the same
-//! applied index.
+//! The convergence check: every partition has a leader and the placement that the layout promises, and its replicas have
+//! the same applied index.
 
 use std::collections::BTreeMap;
 
-use machine::record::meta::NodeState;
+use checker::membership::survives_every_zone;
+use machine::record::meta::{ClusterMap, NodeState};
+use raft::ReplicaStatus;
 use types::PartitionId;
 
 use crate::world::World;
@@ -11,7 +13,6 @@ use crate::world::World;
 /// Describes why the cluster has not converged, or returns `None` if it has.
 pub fn convergence_gap(world: &World) -> Option<String> {
     let mut mapped = None;
-    let replicas_each = (world.plan.nodes as usize).min(3);
     let mut leaders: BTreeMap<PartitionId, u64> = BTreeMap::new();
     let mut positions: BTreeMap<PartitionId, Vec<(u64, u64)>> = BTreeMap::new();
     for controller in &world.controllers {
@@ -53,9 +54,8 @@ pub fn convergence_gap(world: &World) -> Option<String> {
             }
             if status.is_leader {
                 leaders.insert(partition, controller.id());
-                let voting = status.voters.len();
-                if status.is_joint || voting < replicas_each {
-                    return Some(format!("partition {partition} has {voting} voters"));
+                if let Some(gap) = placement_gap(world, &map, partition, &status) {
+                    return Some(format!("partition {partition} {gap}"));
                 }
             }
             positions
@@ -75,4 +75,43 @@ pub fn convergence_gap(world: &World) -> Option<String> {
         .iter()
         .find(|(_, held)| held.iter().any(|(_, applied)| *applied != held[0].1));
     diverged.map(|(partition, held)| format!("partition {partition} is applied up to (node, index) {held:?}"))
+}
+
+/// Describes how a partition's voters, as its leader knows them, fall short of what is promised.
+fn placement_gap(
+    world: &World,
+    map: &ClusterMap,
+    partition: PartitionId,
+    status: &ReplicaStatus,
+) -> Option<String> {
+    let promise = world.promises.of(partition);
+    if status.is_joint || status.voters.len() != promise.voters {
+        return Some(format!(
+            "has the voters {:?}, but needs {}",
+            status.quorums, promise.voters
+        ));
+    }
+    let is_voter = |id: u64| status.voters.iter().any(|(replica, _)| replica.0 == id);
+    let desired = map
+        .partition(partition)
+        .map_or(&[][..], |desired| &desired.replicas);
+    if let Some(replica) = desired
+        .iter()
+        .find(|replica| replica.voter != is_voter(replica.id))
+    {
+        return Some(format!("has yet to adopt {replica:?}"));
+    }
+    let mut zones = Vec::new();
+    for (_, node) in &status.voters {
+        match world
+            .controllers
+            .iter()
+            .find(|controller| controller.id() == node.0)
+        {
+            Some(controller) => zones.push(controller.zone.as_str()),
+            None => return Some(format!("has a voter on node {node}, which is gone")),
+        }
+    }
+    let is_weak = promise.survives_every_zone && !survives_every_zone(&zones);
+    is_weak.then(|| format!("has its voters in the zones {zones:?}"))
 }

@@ -246,13 +246,12 @@ impl<W: FaultTarget> FaultInjector<W> {
     }
 }
 
-/// Runs the safety phase: injects faults until its time is up, then heals them all.
+/// Runs the safety phase: injects faults until its time is up.
 pub fn run_safety_phase(world: &mut World, faults: &mut FaultInjector<World>) -> Result<(), Violation> {
     let end = world.now_ms() + world.plan.safety_ms;
     while world.now_ms() < end {
         faults.tick(world);
         world.step()?;
     }
-    faults.heal_all(world);
     Ok(())
 }

@@ -18,6 +18,7 @@ mod hashes;
 mod leases;
 mod order;
 mod ownership;
+mod placement;
 mod queues;
 mod snapshots;
 mod terms;
@@ -78,6 +79,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
     ]
 }
 
+pub use placement::{Operator, Placement};
 pub use snapshots::Snapshots;
 
 /// Detects which replicas have changed. Most do not change in a given step, and inspecting all of them would
@@ -117,6 +119,24 @@ pub fn durable_index(disk: &MemoryDisk, partition: PartitionId, replica: Replica
         raft::convert::decode_applied(&applied).expect("the applied position was written by this build")
     });
     position.map_or(0, |(id, _)| id.index)
+}
+
+/// Whether a replica has durably stored the entry at `index`: in its state, or in its log and accepted by `is_expected`.
+///
+/// All disks are searched: replica ids are unique, and a node with a wiped disk changes its node id during startup.
+fn is_on_a_disk(
+    view: &ClusterView<'_>,
+    partition: PartitionId,
+    replica: ReplicaId,
+    index: u64,
+    is_expected: impl Fn(&[u8]) -> bool,
+) -> bool {
+    view.hosts.iter().any(|host| {
+        let synced = host.disk.entry(replica, index, true);
+        synced.is_some_and(|synced| is_expected(&synced))
+            || host.disk.purged_synced(replica) >= index
+            || durable_index(host.disk, partition, replica) >= index
+    })
 }
 
 /// Decodes a log entry, if it is a batch.

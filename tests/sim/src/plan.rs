@@ -7,9 +7,16 @@ use serde::{Deserialize, Serialize};
 use server::config::RaftConfig;
 
 use workload::random::RandomStream;
-use workload::{entities, outages};
+use workload::{continuity, entities, outages};
 
 use crate::fault::{BLACKOUT, Fault, MemberFault};
+use crate::layout::Layout;
+use crate::survival;
+
+/// Of every 16 consecutive seeds, these draw a [`Layout`]. The others, which include all regression seeds, set nothing.
+const SEEDS_WITH_LAYOUT: std::ops::Range<u64> = 12..16;
+/// The workloads that `survival` cannot run with, because they change the placement that `status` has described.
+const RECONFIGURING_WORKLOADS: &[&str] = &["moves", workload::balancer::NAME];
 
 /// The latency distribution of disk syncs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +51,9 @@ pub struct Plan {
     pub seed: u64,
     /// The number of controllers.
     pub nodes: u64,
+    /// Their zones, and the replication settings.
+    #[serde(default)]
+    pub layout: Layout,
     /// The number of partitions, excluding the meta partition.
     pub partitions: u32,
     /// The range of message latencies, in milliseconds.
@@ -89,6 +99,7 @@ impl Plan {
         let mut plan = Plan {
             seed,
             nodes,
+            layout: Layout::default(),
             partitions,
             latency_ms,
             step_ms: *rng.pick(&[1, 1, 4]),
@@ -117,8 +128,51 @@ impl Plan {
                 pick_faults(seed, faults)
             },
         };
+        if SEEDS_WITH_LAYOUT.contains(&(seed % 16)) {
+            plan.draw_layout();
+            if !fault_free && RandomStream::named(seed, "kind of run").once_in(2) {
+                let is_kept = |name: &str| {
+                    !RECONFIGURING_WORKLOADS.contains(&name) && !INDEPENDENT_WORKLOADS.contains(&name)
+                };
+                plan.workloads.retain(|name| is_kept(name));
+                plan.workloads.push(survival::NAME.to_owned());
+            }
+            plan.workloads.push(continuity::NAME.to_owned());
+        }
         plan.match_member_faults();
         plan
+    }
+
+    fn draw_layout(&mut self) {
+        let mut rng = RandomStream::named(self.seed, "layout");
+        self.nodes = *rng.pick(&[3, 4, 5, 5, 6, 6, 7]);
+        self.layout = Layout::draw(self.nodes, &mut rng);
+        // The cost of a step grows steeply with the number of hosts.
+        self.step_ms = 4;
+        self.partitions = self.partitions.min(4);
+    }
+
+    /// Whether the named workload runs.
+    pub fn runs(&self, workload: &str) -> bool {
+        self.workloads.iter().any(|name| name == workload)
+    }
+
+    /// Gives the workloads that destroy controllers a cluster that can lose some.
+    fn match_survival(&mut self) {
+        if !self.runs(survival::NAME) && !self.runs(survival::RECOVERY) {
+            return;
+        }
+        self.fault_free = false;
+        if self.layout == Layout::default() {
+            self.draw_layout();
+        }
+        if self.runs(survival::RECOVERY) {
+            self.nodes = self.nodes.clamp(5, 6);
+            self.layout = Layout {
+                replace_after_ms: self.layout.replace_after_ms,
+                ..Layout::default()
+            };
+        }
     }
 
     /// Has the faults of members exactly if the `entities` workload runs: only graceful restarts in a fault-free run.
@@ -164,11 +218,16 @@ impl Plan {
             None => Ok(()),
         };
         known("fault", &self.faults, faults)?;
-        known(
-            "workload",
-            &self.workloads,
-            &[workload::NAMES, &[crate::revocation::NAME]].concat(),
-        )
+        let own = [crate::revocation::NAME, survival::NAME, survival::RECOVERY];
+        known("workload", &self.workloads, &[workload::NAMES, &own].concat())?;
+        if self.runs(survival::NAME) && RECONFIGURING_WORKLOADS.iter().any(|name| self.runs(name)) {
+            return Err("survival cannot run with moves or balancer, which outdate a status".into());
+        }
+        let tolerates_loss = |name: &String| name == survival::RECOVERY || name == continuity::NAME;
+        if self.runs(survival::RECOVERY) && !self.workloads.iter().all(tolerates_loss) {
+            return Err("recovery may lose acknowledged writes, so only continuity can run with it".into());
+        }
+        Ok(())
     }
 
     /// Overrides the plan's workloads and faults with each list that is not empty. Without a list of faults, and with
@@ -176,6 +235,7 @@ impl Plan {
     pub fn with_overrides(mut self, workloads: &[String], faults: &[String]) -> Plan {
         if !workloads.is_empty() {
             self.workloads = workloads.to_vec();
+            self.match_survival();
             self.match_member_faults();
         }
         if !faults.is_empty() {
@@ -221,4 +281,38 @@ fn pick_workloads(seed: u64, rng: &mut RandomStream) -> Vec<String> {
         .filter(|name| RandomStream::named(seed, name).once_in(6));
     names.extend(independent.map(|name| (*name).to_owned()));
     names
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn seeds_cover_the_layouts_with_valid_plans() {
+        let plans: Vec<Plan> = (0..10_000).map(crate::run::plan).collect();
+        let mut shapes = BTreeSet::new();
+        for plan in &plans {
+            assert_eq!(plan.check(&crate::run::faults()), Ok(()), "seed {}", plan.seed);
+            let mut zones = plan.layout.zones.clone();
+            zones.sort();
+            shapes.insert((zones.join(","), plan.layout.voters));
+        }
+        for zones in [
+            ",,,,",
+            ",a,a,a,b",
+            "a,a,a,b,b",
+            "a,a,a,b,c",
+            "a,a,b,b,c,c",
+            "a,a,a,b,b,c,c",
+        ] {
+            for voters in [3, 5] {
+                assert!(
+                    shapes.contains(&(zones.to_owned(), voters)),
+                    "no {zones} with {voters} voters"
+                );
+            }
+        }
+    }
 }

@@ -14,14 +14,18 @@ use std::time::Duration;
 use checker::page::Background;
 use machine::record::meta::SlotMap;
 use parking_lot::Mutex;
+use proto::v1;
+use proto::v1::cluster_client::ClusterClient;
 use serde::{Deserialize, Serialize};
 use types::{PartitionId, Slot};
 use workload::{Client, Workload, artifacts, entities, space};
 
 use crate::fault::{self, FaultInjector, FaultTarget};
+use crate::layout::Layout;
 use crate::members;
 use crate::plan::Plan;
 use crate::revocation;
+use crate::survival::{self, Survival};
 use crate::trace::Trace;
 use crate::world::{Violation, World};
 
@@ -72,6 +76,7 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
         at_ms: 0,
         text: format!("cannot create the cluster: {error:#}"),
     })?;
+    set_replication(&mut world)?;
     world.converge("initial convergence")?;
     for workload in &workloads {
         prepare(&mut world, workload)?;
@@ -83,7 +88,14 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
         }
     }
     let mut faults = FaultInjector::new(&world, fault::with_special());
-    fault::run_safety_phase(&mut world, &mut faults)?;
+    if world.plan.runs(survival::NAME) {
+        Survival::prepare(&mut world, &mut faults)?.destroy_what_may_fail()?;
+    } else if world.plan.runs(survival::RECOVERY) {
+        Survival::prepare(&mut world, &mut faults)?.destroy_and_recover()?;
+    } else {
+        fault::run_safety_phase(&mut world, &mut faults)?;
+    }
+    faults.heal_all(&mut world);
     heal(&mut world)?;
     wait_for_success(&mut world, &workloads)?;
     world.stop_clients()?;
@@ -178,6 +190,25 @@ where
         } else {
             Err(last.lock().clone())
         }
+    })
+}
+
+/// Sets the layout's replication settings, unless they are the defaults.
+fn set_replication(world: &mut World) -> Result<(), Violation> {
+    let layout = &world.plan.layout;
+    let request = v1::SetReplicationRequest {
+        voters: Some(layout.voters).filter(|voters| *voters != Layout::default().voters),
+        replace_after_ms: layout.replace_after_ms,
+        session: None,
+    };
+    if request == v1::SetReplicationRequest::default() {
+        return Ok(());
+    }
+    retry_until_ok(world, "the replication settings", move |client| async move {
+        let response = ClusterClient::new(client.channel(0))
+            .set_replication(request)
+            .await;
+        response.map(drop).map_err(|status| status.to_string())
     })
 }
 

@@ -18,6 +18,7 @@ use workload::services::drill::{Drill, LIFECYCLE, Operation};
 use workload::{Client, space};
 
 use crate::fault::FaultTarget;
+use crate::layout::Layout;
 use crate::plan::{Plan, SyncDelay};
 use crate::run::Report;
 use crate::trace::Trace;
@@ -43,6 +44,7 @@ enum CrashTarget {
 pub fn plan(seed: u64) -> Plan {
     Plan {
         nodes: 3,
+        layout: Layout::default(),
         partitions: 1,
         latency_ms: (0, 1),
         step_ms: 1,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use env::{Blocking, Env, SeededRng};
 use node::Core;
+use parking_lot::Mutex;
 use storage::memory::MemoryDisk;
 use tokio::sync::mpsc;
 use turmoil::Sim;
@@ -18,7 +19,8 @@ use workload::{Client, ClientContext, Workload};
 use crate::clock::TrueClock;
 use crate::controller::{CLIENT_PORT, Controller, ProcessExit};
 use crate::fault::FaultTarget;
-use crate::invariant::{self, ChangeDetector, ClusterView, Host, Invariant, Snapshots};
+use crate::invariant::{self, ChangeDetector, ClusterView, Host, Invariant, Operator, Placement, Snapshots};
+use crate::layout::Promises;
 use crate::leaders::Leaders;
 use crate::members::{self, MemberHost};
 use crate::net::{Link, Links, SimNet};
@@ -81,11 +83,17 @@ pub struct World {
     pub trace: Trace,
     /// The leaders observed so far.
     pub leaders: Leaders,
+    /// The placement that the plan's layout promises.
+    pub promises: Promises,
+    /// What the operator has done.
+    pub operator: Arc<Mutex<Operator>>,
     sim: Sim<'static>,
     invariants: Vec<Box<dyn Invariant>>,
     changes: ChangeDetector,
     rng: RandomStream,
     down: Vec<bool>,
+    /// For each controller, whether it stays down until it is replaced.
+    destroyed: Vec<bool>,
     clients: u64,
     tasks: mpsc::UnboundedSender<Task>,
     stop: Arc<AtomicBool>,
@@ -128,6 +136,13 @@ impl World {
             .collect();
         let clients_link = new_link("way of clients");
         let mut invariants = invariant::all();
+        let promises = plan.layout.promises(plan.nodes);
+        let operator = Arc::<Mutex<Operator>>::default();
+        invariants.push(Box::new(Placement::new(
+            controllers.clone(),
+            operator.clone(),
+            promises,
+        )));
         if let Some(repository) = repository {
             invariants.push(Box::new(Snapshots::new(repository, controllers.clone())));
         }
@@ -147,6 +162,9 @@ impl World {
         Ok(World {
             rng: RandomStream::named(plan.seed, "world"),
             down: vec![false; controllers.len()],
+            destroyed: vec![false; controllers.len()],
+            promises,
+            operator,
             invariants,
             changes: ChangeDetector::default(),
             leaders: Leaders::default(),
@@ -287,7 +305,35 @@ impl World {
 
     /// Records the replicas that lost data.
     pub fn record_data_loss(&mut self, replicas: Vec<ReplicaId>) {
-        self.lost = Some(replicas);
+        self.lost.get_or_insert_default().extend(replicas);
+    }
+
+    /// Erases a node's disk, and keeps the node down until it is [replaced](World::replace).
+    pub fn destroy(&mut self, node: usize, kind: CrashKind) {
+        let controller = self.controllers[node].clone();
+        self.trace.note(&format!(
+            "{} (node {}) is destroyed",
+            controller.name,
+            controller.id()
+        ));
+        self.operator.lock().destroyed.insert(controller.id());
+        self.take_down(node, kind);
+        self.destroyed[node] = true;
+        // List the replicas on disk, since the process may not have opened all of them yet.
+        let held = controller.disk.stores().list().unwrap_or_default();
+        self.record_data_loss(held.into_iter().map(|(_, replica)| replica).collect());
+        controller.wipe();
+    }
+
+    pub fn is_destroyed(&self, node: usize) -> bool {
+        self.destroyed[node]
+    }
+
+    /// Starts an empty controller in the place of a destroyed one. It joins under a new id.
+    pub fn replace(&mut self, node: usize) {
+        if std::mem::take(&mut self.destroyed[node]) {
+            self.bring_up(node);
+        }
     }
 
     /// Whether a fault is changing the speed of a clock. Only one such fault may be active at a time.
@@ -391,7 +437,9 @@ impl World {
     pub fn converge(&mut self, description: &str) -> Result<(), Violation> {
         self.until(description, |world| {
             crate::convergence::convergence_gap(world).map_or(Ok(()), Err)
-        })
+        })?;
+        self.operator.lock().is_idle = !self.plan.runs("moves");
+        Ok(())
     }
 }
 

@@ -12,6 +12,7 @@ pub mod balancer;
 pub mod bank;
 pub mod client;
 pub mod compact;
+pub mod continuity;
 pub mod counter;
 pub mod entities;
 pub mod etcd;
@@ -45,8 +46,14 @@ use checker::page::Failure;
 pub use client::{Client, ClientContext};
 use record::DynRecorder;
 
-/// The workloads that add hosts, settings or kinds of fault. With real processes, they run only if they are named.
-pub const ON_REQUEST: &[&str] = &[archive::NAME, balancer::NAME, entities::NAME, outages::NAME];
+/// The workloads that add hosts, settings or kinds of fault, or that need moves to be of use. With real processes, they run only if they are named.
+pub const ON_REQUEST: &[&str] = &[
+    archive::NAME,
+    balancer::NAME,
+    continuity::NAME,
+    entities::NAME,
+    outages::NAME,
+];
 
 /// A violation, or an inconclusive check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +162,7 @@ workloads! {
     balancer::Balancer,
     bank::Bank,
     compact::Compaction,
+    continuity::Continuity,
     counter::Counter,
     entities::Entities,
     groups::Groups,

@@ -1,15 +1,14 @@
 //! The rules of `holdfast.v1` and of Envoy's endpoint discovery.
 
 use proto::v1;
-use proto::v1::move_slots_request::Operation;
 
-use super::{Demand, Rule, entities, sites};
+use super::{Demand, Rule, cluster, entities, sites};
 use crate::grants::Requirement;
 use crate::permission::Resource::{
-    Access, Audit, Backups, Cluster, Hosts, Jobs, Logs, Namespaces, Secrets, Services, Snapshots,
+    Access, Audit, Backups, Cluster, Hosts, Jobs, Logs, Secrets, Services, Snapshots,
 };
 use crate::permission::Verb::{Apply, Delete, Operate, Read, Report, Restore, Use, Write};
-use crate::permission::{Permission, Resource, Verb, namespace_or_default};
+use crate::permission::{Permission, Resource, Verb};
 
 pub(super) fn on_service(
     verb: Verb,
@@ -57,72 +56,11 @@ macro_rules! change {
 
 pub(super) use {change, service};
 
-fn reads(resource: Resource, methods: &[&'static str]) -> Vec<Rule> {
+pub(super) fn reads(resource: Resource, methods: &[&'static str]) -> Vec<Rule> {
     methods
         .iter()
         .map(|method| Rule::global(method, Read, resource))
         .collect()
-}
-
-fn on_namespace(verb: Verb, name: &str, detail: &str) -> Demand {
-    let target = format!("namespace {}{detail}", namespace_or_default(name));
-    Demand::needs(Permission::within(verb, Namespaces, name), target)
-}
-
-fn move_slots(request: v1::MoveSlotsRequest) -> Demand {
-    let target = match request.operation {
-        Some(Operation::Split(split)) => format!("split partition {}", split.partition),
-        Some(Operation::Merge(merge)) => format!("merge partition {} into {}", merge.partition, merge.into),
-        Some(Operation::Namespace(moved)) => format!("namespace {}", moved.name),
-        None => String::new(),
-    };
-    Demand::about(target).unaudited_if(request.dry_run)
-}
-
-fn cluster() -> Vec<Rule> {
-    let mut rules = reads(
-        Cluster,
-        &["CheckConsistency", "ListSlotMoves", "GetAutoPartitioning"],
-    );
-    rules.extend(
-        reads(Cluster, &["ListNodes", "ListPartitions"])
-            .into_iter()
-            .map(Rule::showing_health),
-    );
-    // Agents discover the controllers in the map.
-    let read_map = || Requirement::PermissionOrAgent(Permission::everywhere(Read, Cluster));
-    rules.extend([
-        Rule {
-            is_diagnostic: true,
-            ..Rule::requiring("Status", Requirement::AnyRole).showing_health()
-        },
-        Rule::requiring("OpenSession", Requirement::AnyRole),
-        Rule::requiring("GetMap", read_map()),
-        Rule::requiring("WatchMap", read_map()).long_lived(),
-        Rule::global("Balance", Write, Cluster)
-            .audited_as(|r: v1::BalanceRequest| Demand::default().unaudited_if(r.dry_run)),
-        change!("TransferLeader", TransferLeaderRequest, Write Cluster, |r| "partition {} to node {}", r.partition, r.node),
-        change!("SetFrozen", SetFrozenRequest, Write Cluster, |r| "frozen = {}", r.frozen),
-        change!("AddReplica", AddReplicaRequest, Write Cluster, |r| "partition {} on node {}", r.partition, r.node),
-        change!("PromoteReplica", ReplicaRequest, Write Cluster, |r| "partition {}, replica {}", r.partition, r.replica),
-        change!("RemoveReplica", ReplicaRequest, Write Cluster, |r| "partition {}, replica {}", r.partition, r.replica),
-        change!("MoveReplica", MoveReplicaRequest, Write Cluster,
-            |r| "partition {} from node {} to {}", r.partition, r.from_node, r.to_node)
-        .with_progress(),
-        Rule::global("MoveSlots", Write, Cluster).audited_as(move_slots),
-        change!("CancelSlotMove", CancelSlotMoveRequest, Write Cluster, |r| "move {}", r.id),
-        change!("SetAutoPartitioning", SetAutoPartitioningRequest, Write Cluster, |r| "enabled = {}", r.enabled),
-        change!("DrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node).with_progress(),
-        change!("UndrainNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
-        change!("RemoveNode", NodeRequest, Write Cluster, |r| "node {}", r.node),
-        Rule::global("ListNamespaces", Read, Namespaces),
-        Rule::by_request("PutNamespace", |r: v1::PutNamespaceRequest| {
-            on_namespace(Write, &r.name, &format!(", quota {}", r.quota_bytes))
-        })
-        .audited(),
-        Rule::by_request("DeleteNamespace", |r: v1::DeleteNamespaceRequest| on_namespace(Delete, &r.name, "")).audited(),
-    ]);
-    rules
 }
 
 /// The permission on a backup named `NAMESPACE/SERVICE/ID`.
@@ -367,6 +305,9 @@ fn snapshots() -> Vec<Rule> {
         change!("SetLimits", SetSnapshotLimitsRequest, Write Snapshots, |r| "concurrency {}", r.limits.unwrap_or_default().at_once),
         Rule::global("RestoreNamespace", Restore, Snapshots).audited_as(restore).long_lived(),
         Rule::global("ImportNamespace", Restore, Snapshots).audited_as(import),
+        Rule::global("RecoverPartition", Restore, Snapshots).audited_as(|r: v1::RecoverPartitionRequest| {
+            Demand::about(format!("partition {}", r.partition)).unaudited_if(r.dry_run)
+        }),
     ]);
     rules
 }
@@ -415,7 +356,7 @@ fn access() -> Vec<Rule> {
         change!("RevokeToken", RevokeTokenRequest, Write Access, |r| "token {:.20}", r.token),
         change!("SetRevoked", SetRevokedRequest, Write Access, |r| "{}, revoked = {}", r.subject, r.revoked),
         Rule::by_request("SetRateLimit", |r: v1::RateLimit| {
-            on_namespace(
+            cluster::on_namespace(
                 Write,
                 &r.namespace,
                 &format!(", {} requests per second", r.requests_per_second),
@@ -476,7 +417,7 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
     // The handler requires `read services` for each cluster that Envoy subscribes to.
     let envoy = Rule::requiring("StreamEndpoints", Requirement::AnyRole).long_lived();
     limited.chain(sites::services()).chain([
-        ("holdfast.v1.Cluster", cluster()),
+        ("holdfast.v1.Cluster", cluster::rules()),
         ("holdfast.v1.Diagnostics", reads(Cluster, &["DescribeNode"])),
         ("holdfast.v1.Statistics", statistics()),
         ("holdfast.v1.Agents", agents()),

@@ -1,5 +1,7 @@
 //! Takes a set whenever the log archive continues none until now: at first, after a gap, after the time has gone back,
 //! and after the key has changed. Without a schedule it also takes one a day, since the archive is kept and replayed from the sets on.
+//!
+//! Partitions without a quorum are left out, so that the others get their sets. A complete set follows when they are back.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,14 +11,15 @@ use std::time::Duration;
 use machine::record::meta::Change;
 use machine::record::snapshot::{self as records, Begin, Label, RequestedPartition};
 use node::{Core, meta_command};
-use repository::{Error, Repository};
+use repository::{Error, Repository, SetManifest};
 use tokio::time::{Instant, sleep};
 use types::PartitionId;
 use types::limits::CLOCK_SKEW_MS;
 
 use super::{Archiver, FOLLOWER_DELAY, is_supported};
-use crate::restore::covered_until_ms;
-use crate::snapshotter::sets;
+use crate::quorum::without_quorum;
+use crate::restore::owners;
+use crate::snapshotter::{decode_map, sets};
 
 /// Number of intervals of lag up to which the archive counts as current. It allows for uploads by a follower, and for the
 /// delay until this node hears of them.
@@ -28,12 +31,26 @@ const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
 /// The age of the newest set at which a cluster without a schedule takes another.
 const MAX_SET_AGE_MS: u64 = 24 * 3600 * 1000;
 
+/// Whether the archive continues a set until now, as far as this node has checked it.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum State {
+    #[default]
+    Intact,
+    /// It has not continued the newest set at all, and the first set for it is due.
+    Starting,
+    Broken,
+}
+
 /// What a check has found.
 enum Coverage {
     /// The newest set is continued until now, and has this age in milliseconds.
     Current(u64),
+    /// An older set is continued until now. The newest lacks a partition that is back.
+    Partial,
     /// The newest set is too recent to tell.
     Pending,
+    /// There is no set, or the archive begins after it.
+    Absent,
     Broken,
 }
 
@@ -41,6 +58,8 @@ enum Coverage {
 struct Checker {
     /// The number of breaks and the partitions, when they were last compared.
     known: (u64, BTreeSet<PartitionId>),
+    /// The partitions that lag because they have no quorum.
+    lost: BTreeSet<PartitionId>,
     /// Checks are frequent until this time.
     suspect_until: Instant,
     next_check: Instant,
@@ -53,10 +72,10 @@ pub(super) async fn run(core: Arc<Core>, archiver: Arc<Archiver>) {
     let mut checker = None;
     loop {
         sleep(archiver.interval).await;
-        let is_responsible = core.leads(PartitionId::META) || archiver.stands_in.load(Ordering::Relaxed);
-        if is_responsible && is_supported(&core) {
+        if archiver.is_coordinator(&core) && is_supported(&core) {
             let checker = checker.get_or_insert_with(|| Checker {
                 known: Default::default(),
+                lost: BTreeSet::new(),
                 suspect_until: Instant::now(),
                 next_check: Instant::now(),
                 next_set: Instant::now(),
@@ -65,93 +84,141 @@ pub(super) async fn run(core: Arc<Core>, archiver: Arc<Archiver>) {
             checker.step(&core, &archiver).await;
         } else {
             checker = None;
-            archiver.lacks_set.store(false, Ordering::Relaxed);
+            *archiver.base.lock() = State::Intact;
         }
     }
 }
 
 impl Checker {
-    async fn step(&mut self, core: &Core, archiver: &Archiver) {
-        let now = Instant::now();
-        let tolerance = CURRENT_LAG * archiver.interval;
+    /// Notes what may have broken the archive. Returns whether the logs of all partitions with a quorum are current.
+    async fn observe(&mut self, core: &Core, archiver: &Archiver, tolerance: Duration) -> bool {
         let found = (
             archiver.cluster_breaks.load(Ordering::Relaxed),
-            crate::restore::owners(&core.map()),
+            owners(&core.map()),
         );
-        let lag = archiver.lag(core);
-        if lag > tolerance || found != self.known {
+        let lags = archiver.lags(core).into_iter();
+        let lagging: Vec<u32> = lags
+            .filter(|(_, lag)| *lag > tolerance)
+            .map(|(id, _)| id.0)
+            .collect();
+        let lost = without_quorum(core, &lagging).await;
+        let is_behind = lost.len() < lagging.len();
+        let now = Instant::now();
+        if is_behind || found != self.known || lost != self.lost {
             self.known = found;
             self.suspect_until = now + 3 * tolerance;
             self.next_check = now;
         }
-        let is_archived = self
-            .known
-            .1
-            .iter()
-            .all(|id| archiver.progress_of(*id).complete_at.is_some());
+        if lost != self.lost {
+            self.lost = lost;
+            self.backoff = Duration::ZERO;
+            self.next_set = now;
+        }
+        let mut needed = self.known.1.difference(&self.lost);
+        !is_behind && needed.all(|id| archiver.progress_of(*id).complete_at.is_some())
+    }
+
+    async fn step(&mut self, core: &Core, archiver: &Archiver) {
+        let tolerance = CURRENT_LAG * archiver.interval;
+        let is_current = self.observe(core, archiver, tolerance).await;
+        let now = Instant::now();
         let is_taking_set = !matches!(core.read_meta(records::is_taking_set), Ok(Some(false)));
-        if lag > tolerance || !is_archived || is_taking_set || now < self.next_check {
+        if !is_current || is_taking_set || now < self.next_check {
             return;
         }
         self.next_check = now + tolerance;
-        let time_ms = core.raft().time_ms();
-        let tolerance_ms = (tolerance + archiver.interval).as_millis() as u64;
+        let check = Check {
+            time_ms: core.raft().time_ms(),
+            tolerance_ms: (tolerance + archiver.interval).as_millis() as u64,
+            lost: self.lost.clone(),
+        };
         let checking = archiver
             .snapshotter
-            .with_repository(move |repository| check(repository, time_ms, tolerance_ms));
-        match checking.await {
-            Ok(Coverage::Current(age_ms)) => {
-                archiver.lacks_set.store(false, Ordering::Relaxed);
+            .with_repository(|repository| check.run(repository));
+        let coverage = match checking.await {
+            Ok(coverage) => coverage,
+            Err(error) => return tracing::warn!(%error, "failed to check the log archive"),
+        };
+        *archiver.base.lock() = match coverage {
+            Coverage::Current(_) | Coverage::Partial | Coverage::Pending => State::Intact,
+            Coverage::Absent if self.backoff.is_zero() => State::Starting,
+            Coverage::Absent | Coverage::Broken => State::Broken,
+        };
+        match coverage {
+            Coverage::Current(age_ms) => {
                 self.backoff = Duration::ZERO;
                 self.next_set = now;
                 if now >= self.suspect_until {
                     self.next_check = now + CHECK_INTERVAL;
                 }
                 if age_ms >= MAX_SET_AGE_MS && !has_schedule(core) {
-                    take_set(core, archiver, "daily").await;
+                    take_set(core, archiver, &self.lost, "daily").await;
                 }
             }
-            Ok(Coverage::Pending) => archiver.lacks_set.store(false, Ordering::Relaxed),
-            Ok(Coverage::Broken) => {
-                archiver.lacks_set.store(true, Ordering::Relaxed);
-                if now >= self.next_set && take_set(core, archiver, "base").await {
+            Coverage::Pending => {}
+            Coverage::Partial | Coverage::Absent | Coverage::Broken => {
+                if now >= self.next_set && take_set(core, archiver, &self.lost, "base").await {
                     self.backoff = (2 * self.backoff).clamp(tolerance, MAX_BACKOFF);
                     self.next_set = now + self.backoff;
                     self.next_check = now;
                 }
             }
-            Err(error) => tracing::warn!(%error, "failed to check the log archive"),
         }
     }
 }
 
-/// Every log was complete at some time within `tolerance_ms` before `time_ms`.
-async fn check(repository: Repository, time_ms: u64, tolerance_ms: u64) -> Result<Coverage, Error> {
-    let set = match sets(&repository)
-        .await?
-        .into_iter()
-        .next()
-        .map(|entry| entry.content)
-    {
-        Some(Ok(set)) => set,
-        Some(Err(error)) if error.cause.is_transient() => return Err(error),
-        Some(Err(_)) | None => return Ok(Coverage::Broken),
-    };
-    let until_ms = covered_until_ms(&repository.log_archive(Some(&set)).await?, &set);
-    let age_ms = time_ms.saturating_sub(set.created_wall_ms);
-    // A set names the keys that its log needs, and an encrypted one accepts no plaintext.
-    let has_other_key = !repository.writes_with(&set.key_ids);
-    Ok(
-        if has_other_key || set.created_wall_ms > time_ms + 2 * CLOCK_SKEW_MS {
+/// Every log but the `lost` ones was complete at some time within `tolerance_ms` before `time_ms`.
+struct Check {
+    time_ms: u64,
+    tolerance_ms: u64,
+    lost: BTreeSet<PartitionId>,
+}
+
+impl Check {
+    async fn run(self, repository: Repository) -> Result<Coverage, Error> {
+        for (newer, entry) in sets(&repository).await?.into_iter().enumerate() {
+            let set = match entry.content {
+                Ok(set) => set,
+                Err(error) if error.cause.is_transient() => return Err(error),
+                Err(_) => return Ok(Coverage::Broken),
+            };
+            if set
+                .missing_partitions
+                .iter()
+                .all(|id| self.lost.contains(&PartitionId(*id)))
+            {
+                return Ok(match self.coverage(&repository, &set).await? {
+                    Coverage::Current(_) if newer > 0 => Coverage::Partial,
+                    coverage => coverage,
+                });
+            }
+        }
+        Ok(Coverage::Absent)
+    }
+
+    async fn coverage(&self, repository: &Repository, set: &SetManifest) -> Result<Coverage, Error> {
+        let Ok(map) = decode_map(&set.map) else {
+            return Ok(Coverage::Broken);
+        };
+        let recent_ms = self.time_ms.saturating_sub(self.tolerance_ms);
+        let future_ms = self.time_ms + 2 * CLOCK_SKEW_MS;
+        let archive = repository.log_archive_until(set, recent_ms..=future_ms).await?;
+        let until_ms = archive.covered_ignoring(set, owners(&map), &self.lost);
+        let age_ms = self.time_ms.saturating_sub(set.created_wall_ms);
+        // A set names the keys that its log needs, and an encrypted one accepts no plaintext.
+        let has_other_key = !repository.writes_with(&set.key_ids);
+        Ok(if has_other_key || set.created_wall_ms > future_ms {
             Coverage::Broken
-        } else if until_ms.is_some_and(|until_ms| until_ms.saturating_add(tolerance_ms) >= time_ms) {
+        } else if until_ms >= recent_ms.max(set.created_wall_ms) {
             Coverage::Current(age_ms)
-        } else if age_ms <= tolerance_ms {
+        } else if age_ms <= self.tolerance_ms {
             Coverage::Pending
+        } else if until_ms < set.created_wall_ms {
+            Coverage::Absent
         } else {
             Coverage::Broken
-        },
-    )
+        })
+    }
 }
 
 fn has_schedule(core: &Core) -> bool {
@@ -161,12 +228,13 @@ fn has_schedule(core: &Core) -> bool {
 }
 
 /// Starts a job whose snapshots are past any gap. Returns whether it has started.
-async fn take_set(core: &Core, archiver: &Archiver, purpose: &str) -> bool {
+async fn take_set(core: &Core, archiver: &Archiver, lost: &BTreeSet<PartitionId>, purpose: &str) -> bool {
     let request = |partition: u32| RequestedPartition {
         partition,
         min_index: archiver.progress_of(PartitionId(partition)).index.unwrap_or(0),
     };
     let begin = Begin {
+        without_quorum: lost.iter().map(|id| id.0).collect(),
         partitions: core
             .map()
             .partitions

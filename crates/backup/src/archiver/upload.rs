@@ -22,7 +22,7 @@ use super::{Archiver, FOLLOWER_DELAY};
 
 /// Number of intervals for which a leader that lacks entries waits for a follower to upload them. A follower waits twice
 /// as long.
-const GAP_DELAY: u32 = FOLLOWER_DELAY + 2;
+pub(super) const GAP_DELAY: u32 = FOLLOWER_DELAY + 2;
 
 /// What a replica remembers between its uploads.
 #[derive(Default)]
@@ -307,6 +307,14 @@ impl Round {
 
     async fn put(&self, id: SegmentId, segment: Segment, complete_at: Option<Instant>) -> Result<(), Error> {
         let archiver = &self.archiver;
+        // The chain ends here, so the marks that follow will not supersede the earlier ones.
+        if segment.follows_gap || id.from_ms == 0 {
+            for marks in self.repository.all_marks().await? {
+                if let Some(mark) = marks.get(&self.partition) {
+                    self.repository.keep_mark(self.partition, *mark).await?;
+                }
+            }
+        }
         let size_bytes = self.repository.put_segment(self.partition, id, segment).await?;
         archiver.metrics.sent_bytes.inc_by(size_bytes);
         archiver

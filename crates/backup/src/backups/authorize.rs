@@ -4,6 +4,7 @@ use auth::{Call, Permission, Requirement, Resource, Verb};
 use proto::v1;
 use repository::{BackupName, PartId};
 use service_machine::workload::hook;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use super::{Backups, unless_not_found};
@@ -84,11 +85,22 @@ async fn require_any(call: &Call, allowed: &[Requirement], lacking: &str) -> Res
     call.require(held.await?).await
 }
 
-/// The namespaces and names of the services that were created from a backup.
+/// The namespaces and names of the services that were created from a backup. Unavailable services are ignored, unless no
+/// other was.
 async fn restored_from(backups: &Backups, backup: &str) -> Result<Vec<(String, String)>, Status> {
-    let views = backups.services().await?.into_iter();
+    let mut request = Request::new(v1::ListServicesRequest::default());
+    let value = MetadataValue::from_static("true");
+    request
+        .metadata_mut()
+        .insert(proto::metadata::ALLOW_PARTIAL, value);
+    let listed = backups.orchestrator.services.list(request).await?.into_inner();
+    let views = listed.services.into_iter();
     let views = views.filter(|view| view.spec.as_ref().is_some_and(|spec| spec.restore_from == backup));
-    Ok(views.map(|view| (view.namespace, view.name)).collect())
+    let found: Vec<_> = views.map(|view| (view.namespace, view.name)).collect();
+    match listed.unavailable.first() {
+        Some(service) if found.is_empty() => Err(Status::unavailable(service.reason.clone())),
+        _ => Ok(found),
+    }
 }
 
 /// The name of the host on which a group runs `hook` now, if `part` is that group's.

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::observed;
+use cluster::{observed, without_stale_leaders};
 use machine::record::meta::ClusterMap;
 use machine::record::snapshot::{RunningAttempt, Snapshots};
 use node::Core;
 use planner::{ObservedCluster, ObservedSnapshots};
 use proto::peer::{NodeReport, ReplicaReport, SnapshotReport};
 use tokio::time::Instant;
+use types::epoch::PARTIAL_SETS_SINCE;
 use types::{NamespaceId, NodeId, PartitionId, Slot};
 
 /// How long a node may miss reports, or omit an assigned attempt from them, before that counts as a failure.
@@ -19,6 +20,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A node's attempts are stalled if none of them has progressed for this long. It exceeds the longest unit of
 /// work, which is reading or uploading one file.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// After this time without an observation, a partition may have had a leader meanwhile. Schedules observe more often.
+const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(15);
 
 /// A node's attempts, each with the sum of its bytes read, reused and uploaded.
 type AttemptBytes = Vec<(u64, u64)>;
@@ -35,6 +38,8 @@ pub(super) struct Observer {
     unreachable_since: BTreeMap<NodeId, Instant>,
     /// Attempts that are missing from their node's report, with the time when that was first seen.
     unknown_attempts: BTreeMap<u64, Instant>,
+    /// The partitions without a leader that has a quorum, with the time when that was first seen.
+    leaderless_since: BTreeMap<PartitionId, Instant>,
     /// The progress of each node's attempts, with the time when it last changed.
     progress: BTreeMap<NodeId, (AttemptBytes, Instant)>,
 }
@@ -57,7 +62,10 @@ impl Observer {
         map: &ClusterMap,
         now: Instant,
     ) {
-        self.observed_at = Some(now);
+        let previous = self.observed_at.replace(now);
+        if previous.is_some_and(|at| now.duration_since(at) > MAX_OBSERVATION_GAP) {
+            self.leaderless_since.clear();
+        }
         let running: Vec<RunningAttempt> = snapshots.tasks.iter().filter_map(|task| task.running).collect();
         let nodes = running.iter().map(|running| NodeId(running.node));
         let unreachable = nodes.chain(self.reports.keys().copied());
@@ -83,7 +91,15 @@ impl Observer {
             now,
         );
 
+        // A replica that has lost its quorum may still claim to lead, and its state may be stale.
+        if map.version() >= PARTIAL_SETS_SINCE {
+            self.reports = without_stale_leaders(std::mem::take(&mut self.reports));
+        }
         self.nodes = observed_cluster(&self.reports);
+        let partitions = map.partitions.iter().map(|partition| PartitionId(partition.id));
+        let leaderless = partitions.filter(|id| !self.nodes.partitions.contains_key(id));
+        track_since(&mut self.leaderless_since, leaderless.collect(), now);
+        let elapsed_ms = |since: &Instant| now.duration_since(*since).as_millis() as u64;
         // A new leader has no earlier reports, so nodes within the grace period are marked alive explicitly.
         let in_grace = self.unreachable_since.iter().filter(|(_, since)| !lost(since));
         self.nodes.alive.extend(in_grace.map(|(node, _)| *node));
@@ -100,6 +116,11 @@ impl Observer {
             written_bytes: by_partition(|leader| leader.written_bytes),
             namespace_partitions: namespace_partitions(map),
             stalled,
+            leaderless_ms: self
+                .leaderless_since
+                .iter()
+                .map(|(id, since)| (*id, elapsed_ms(since)))
+                .collect(),
         };
     }
 }

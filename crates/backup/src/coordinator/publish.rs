@@ -1,4 +1,4 @@
-//! Publishes a job's set once all of its partitions have been snapshotted.
+//! Publishes a job's set once all of its partitions that have a quorum have been snapshotted.
 //!
 //! Publishing takes five sequential repository requests, which can dominate a small job. For a manually
 //! requested job, the first two (the *early intent*) are therefore made while the snapshots are still being
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use machine::record::snapshot::{self as records, Finish, Job, JobState, Part, Snapshots};
+use machine::record::snapshot::{self as records, Finish, Job, JobState, Part, PartState, Snapshots};
 use machine::{View, ViewError};
 use node::Core;
 use repository::{Cause, SetIntent, SetManifest, SetMember, SnapshotId};
@@ -152,10 +152,14 @@ fn build_manifest(core: &Core, job: &Job, parts: &[Part]) -> Result<SetManifest,
     core.refresh_map().map_err(|error| error.to_string())?;
     let map = core.map();
     let labels = job.labels.iter();
+    let (missing, taken): (Vec<Part>, Vec<Part>) = parts
+        .iter()
+        .cloned()
+        .partition(|part| part.state() == PartState::Failed);
     Ok(SetManifest {
         cluster: core.cluster_id().0,
         number: job.set,
-        snapshots: members(parts)?,
+        snapshots: members(&taken)?,
         restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
         map: encode_map(&map),
         labels: labels
@@ -163,6 +167,7 @@ fn build_manifest(core: &Core, job: &Job, parts: &[Part]) -> Result<SetManifest,
             .collect(),
         created_wall_ms: core.raft().time_ms(),
         key_ids: Vec::new(),
+        missing_partitions: missing.iter().map(|part| part.partition).collect(),
     })
 }
 

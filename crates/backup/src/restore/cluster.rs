@@ -16,7 +16,7 @@ use proto::peer;
 use raft::GroupBootstrap;
 use repository::{Permits, Repository};
 use storage::{AppliedPosition, PartitionStore, Stores};
-use types::{ClusterId, Incarnation, PartitionId, ReplicaId};
+use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId};
 
 use super::{RestoreError, RestoreSource, Workspace, owners};
 
@@ -93,6 +93,21 @@ impl MapSource<'_> {
             .retain(|known| needed.contains(&PartitionId(known.id)));
         Ok(map)
     }
+}
+
+/// Reads the map at the source's time, with the host's data directory as scratch space.
+pub(super) async fn read_map(source: &RestoreSource, host: &Host) -> Result<ClusterMap, RestoreError> {
+    let identity = Identity {
+        cluster: source.repository().cluster(),
+        node: restore::FIRST_NODE,
+        incarnation: Incarnation::default(),
+    };
+    let blocking = host.env.blocking;
+    let stores = open_stores(host, &identity).await?;
+    let map = MapSource::Set(source).read(&stores, blocking).await;
+    // Closing the log store blocks until its writer thread exits.
+    let _ = blocking.run(move || drop(stores)).await;
+    map
 }
 
 /// Plans the new cluster, with an epoch above every recorded one, and records that epoch.
@@ -232,31 +247,57 @@ impl NewCluster {
         self.fence_without(partition, &MemView::default(), &all_slots().collect())
     }
 
-    /// Creates a partition whose log continues after `last`. `write` runs on a blocking thread and commits the
-    /// records to the empty store, at the position that it is given.
+    /// Creates a partition whose log continues after `last`; see [`NewGroup::build`].
     pub(super) async fn build<T: Send + 'static>(
         &self,
         partition: PartitionId,
         last: peer::LogId,
         write: impl FnOnce(&NewCluster, &dyn PartitionStore, &AppliedPosition) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
+        let group = NewGroup {
+            partition,
+            replica: self.replica(partition)?,
+            node: self.plan.node(),
+            last,
+        };
+        let cluster = self.clone();
+        let write =
+            move |store: &dyn PartitionStore, applied: &AppliedPosition| write(&cluster, store, applied);
+        group.build(&self.stores, self.blocking, write).await
+    }
+}
+
+/// A Raft group with one replica, whose log continues after `last`.
+pub(super) struct NewGroup {
+    pub(super) partition: PartitionId,
+    pub(super) replica: ReplicaId,
+    pub(super) node: NodeId,
+    pub(super) last: peer::LogId,
+}
+
+impl NewGroup {
+    /// Creates the replica durably. `write` runs on a blocking thread and commits the records to the empty store, at the
+    /// position that it is given.
+    pub(super) async fn build<T: Send + 'static>(
+        self,
+        stores: &Stores,
+        blocking: Blocking,
+        write: impl FnOnce(&dyn PartitionStore, &AppliedPosition) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         let position = AppliedPosition {
-            log_id: raft::convert::encode(&last),
+            log_id: raft::convert::encode(&self.last),
             ..AppliedPosition::default()
         };
-        let bootstrap = self.bootstrap(partition, &position)?;
-        let cluster = self.clone();
+        let bootstrap = GroupBootstrap::new(&position, self.replica, self.node)?;
         let applied = bootstrap.applied().clone();
-        let written = self.blocking.run(move || {
-            let store = cluster
-                .stores
-                .partitions
-                .open(partition, cluster.replica(partition)?)?;
+        let partitions = stores.partitions.clone();
+        let written = blocking.run(move || {
+            let store = partitions.open(self.partition, self.replica)?;
             store.commit(&[], &applied)?;
-            let result = write(&cluster, &*store, &applied)?;
+            let result = write(&*store, &applied)?;
             store.flush().map(|()| result)
         });
         let result = written.await.flatten()?;
-        bootstrap.write(&*self.stores.log).await.map(|()| result)
+        bootstrap.write(&*stores.log).await.map(|()| result)
     }
 }

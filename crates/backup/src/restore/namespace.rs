@@ -113,6 +113,32 @@ impl Entry {
     }
 }
 
+/// Finds a namespace in the source, whose time becomes the latest that the namespace's partition has if that is requested.
+async fn resolve(
+    workspace: &Workspace,
+    mut source: RestoreSource,
+    name: &str,
+) -> Result<(RestoreSource, Entry), RestoreError> {
+    loop {
+        let entry = Entry::read(workspace, &source, name).await?;
+        match source.limited_to(entry.partition) {
+            Some(earlier) => source = earlier,
+            None => return Ok((source, entry)),
+        }
+    }
+}
+
+/// Checks that a namespace can be restored to the source's time. Returns that time, and the services that it had then.
+pub(crate) async fn preview(
+    workspace: &Workspace,
+    source: RestoreSource,
+    name: &str,
+) -> Result<(Option<u64>, Vec<String>), RestoreError> {
+    let (source, entry) = resolve(workspace, source, name).await?;
+    source.segments(entry.partition)?;
+    Ok((source.time_ms(), entry.services))
+}
+
 /// Downloads a namespace or a service as it is in the source, or else at `revision`. Its access control entries come from
 /// the meta partition.
 pub(crate) async fn fetch(
@@ -128,7 +154,7 @@ pub(crate) async fn fetch(
         source = found.source;
         records = Some(found.records);
     }
-    let entry = Entry::read(workspace, &source, name).await?;
+    let (source, entry) = resolve(workspace, source, name).await?;
     let partition = entry.partition;
     let records = match records {
         Some(records) => records,

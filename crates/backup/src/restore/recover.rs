@@ -4,6 +4,8 @@
 //! replica or snapshot with the highest log id. By Raft's election rule, that one contains every committed
 //! entry that any of the others has. [`Recovery::run`] then writes a new cluster, as a restore does.
 //!
+//! Module `partition` recovers a single data partition instead, in a cluster that keeps running.
+//!
 //! Invariants:
 //!
 //! - The survivors' directories are only read.
@@ -11,6 +13,7 @@
 //!
 //! See `docs/design/restore.md`.
 
+pub(crate) mod partition;
 mod replay;
 mod report;
 mod slots;

@@ -11,6 +11,7 @@ use env::Blocking;
 use futures::future::try_join_all;
 use machine::record::state;
 use machine::{ApplyError, Batch, LogPosition, Outcome, View, ViewError};
+use node::Core;
 use prost::Message;
 use proto::peer;
 use repository::log_archive::{ListedSegment, Segment};
@@ -37,6 +38,18 @@ pub(crate) struct Workspace {
     pub(crate) permits: Permits,
     /// Counts the bytes downloaded.
     pub(crate) fetched: Arc<AtomicU64>,
+}
+
+/// Returns a running node's free space, if that is at least twice `size_bytes`.
+pub(super) fn check_space(core: &Core, size_bytes: u64) -> Result<u64, RestoreError> {
+    let free_bytes = core.disk_guard().free_bytes();
+    if core.disk_guard().is_full() || free_bytes / 2 < size_bytes {
+        return Err(RestoreError::InsufficientSpace {
+            needed_bytes: size_bytes.saturating_mul(2),
+            free_bytes,
+        });
+    }
+    Ok(free_bytes)
 }
 
 /// Follows a replay, and may end it early.
@@ -67,6 +80,32 @@ pub(super) struct Replay<O> {
 }
 
 impl Workspace {
+    /// A workspace on the data disk of a running node, for a snapshot of this size.
+    pub(crate) fn on_node(core: &Core, permits: Permits, size_bytes: u64) -> Result<Workspace, RestoreError> {
+        let free_bytes = check_space(core, size_bytes)?;
+        let partition = PartitionId::META;
+        let replica = core.replica(partition).ok_or_else(|| RestoreError::Disk {
+            partition,
+            source: io::Error::other("this node has not opened its meta replica yet"),
+        })?;
+        let store = replica.store();
+        let disk_guard = core.disk_guard().clone();
+        let check = move |needed_bytes: u64| {
+            // Stop well before clients' writes would be rejected.
+            if disk_guard.is_full() || disk_guard.free_bytes().saturating_sub(needed_bytes) < free_bytes / 4 {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            Ok(())
+        };
+        Ok(Workspace {
+            receive: Arc::new(move || store.receive()),
+            check: Arc::new(check),
+            blocking: core.env().blocking,
+            permits,
+            fetched: Arc::default(),
+        })
+    }
+
     /// Downloads and verifies a partition's snapshot. The records are empty if the set has none.
     pub(super) async fn open(
         &self,
@@ -124,16 +163,32 @@ impl Workspace {
         records: Box<dyn ScratchState>,
         observer: O,
     ) -> Result<Replay<O>, RestoreError> {
+        let segments = source.segments(partition)?;
+        let until_ms = source.time_ms().unwrap_or(0);
+        self.replay_segments(source, partition, records, observer, &segments, until_ms)
+            .await
+    }
+
+    /// Applies the entries of `segments` that follow the partition's snapshot, up to a time.
+    pub(super) async fn replay_segments<O: Observer>(
+        &self,
+        source: &RestoreSource,
+        partition: PartitionId,
+        records: Box<dyn ScratchState>,
+        observer: O,
+        segments: &[ListedSegment],
+        until_ms: u64,
+    ) -> Result<Replay<O>, RestoreError> {
         let mut replay = Replay {
             records,
             observer,
             last: None,
             index: source.snapshot(partition).map_or(0, |(id, _)| id.index),
-            until_ms: source.time_ms().unwrap_or(0),
+            until_ms,
             has_ended: false,
         };
         let disk = |source| RestoreError::Disk { partition, source };
-        for listed in source.segments(partition)?.chunks(SEGMENT_CONCURRENCY) {
+        for listed in segments.chunks(SEGMENT_CONCURRENCY) {
             (self.check)(listed.iter().map(|segment| segment.size_bytes).sum()).map_err(disk)?;
             let downloads = listed
                 .iter()

@@ -211,11 +211,17 @@ impl Search<'_> {
                 continue;
             };
             let since_ms = since_ms.max(from_ms);
-            // A partition that has lost the namespace need not be archived past that millisecond.
+            // A partition that has lost the namespace need not be archived past that millisecond. One that has received
+            // it may not be archived as far as the window reaches, or not at all if it was recovered.
+            let reach_ms = source.reach_ms(partition);
+            if reach_ms.saturating_add(1) < since_ms {
+                continue;
+            }
             let left_ms = places
                 .get(index + 1)
-                .map(|(left_ms, _)| source.reach_ms(partition).min(*left_ms));
-            let stay = left_ms.map_or_else(|| source.clone(), |left_ms| source.at(left_ms.max(from_ms)));
+                .map(|(left_ms, _)| *left_ms)
+                .or(source.time_ms());
+            let stay = source.at(left_ms.unwrap_or(0).min(reach_ms).max(from_ms));
             let records = self.workspace.open(&stay, partition).await?;
             let metadata = kv::namespace(&*records, space).map_err(read_error(partition))?;
             let before = if metadata.restoring().is_some() {

@@ -1,8 +1,9 @@
 //! Selects the set to restore and describes its contents. Only manifests are read, and nothing is written.
 
+mod choose;
 mod point_in_time;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -10,21 +11,22 @@ use env::Env;
 use futures::{StreamExt, stream};
 use machine::record::Space;
 use machine::record::meta::{ClusterMap, Namespace, service_of};
-use repository::{CatalogEntry, Cause, Error, Keys, Manifest, Repository, SetId, SetManifest, SnapshotId};
+use repository::{Cause, Error, Keys, Manifest, Repository, SetManifest, SnapshotId};
 use serde::Serialize;
-use types::epoch::{AUTH_SINCE, CLUSTER_VERSION};
+use types::epoch::AUTH_SINCE;
 use types::{ClusterId, NamespaceId, PartitionId, Slot, SnapshotSetId, limits};
 
-use super::RestoreError;
+use self::choose::{ChosenSet, choose, choose_cluster, partial_error};
 use super::timeline::Timeline;
-use crate::snapshotter::{decode_map, sets};
+use super::{RestoreError, Scope};
+use crate::snapshotter::sets;
 
 /// Selects a snapshot set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetSelector {
-    /// The latest set that is complete according to its own manifest.
+    /// The latest set that is complete according to its own manifest. For one namespace, it may lack other partitions.
     Latest,
-    /// The set with this number.
+    /// The set with this number, even if it is partial.
     Number(SnapshotSetId),
     /// The latest complete set created at or before this time, in Unix milliseconds.
     Until(u64),
@@ -37,15 +39,18 @@ pub enum SetSelector {
     },
 }
 
-/// A set whose manifests are readable and complete. Its data files have not been checked yet.
+/// A set whose manifests are readable. Its data files have not been checked yet.
 #[derive(Clone)]
 pub struct RestoreSource {
     url: String,
     repository: Repository,
+    scope: Scope,
     chosen: Arc<ChosenSet>,
     snapshots: Arc<[(SnapshotId, Manifest)]>,
     /// The archive that continues the set, and the time through which it is replayed.
     replay: Option<(Arc<Timeline>, u64)>,
+    /// Whether the latest time of the archive is requested.
+    is_latest: bool,
     /// A warning, if the latest time of the archive is requested and the repository has later data.
     later_data: Option<String>,
 }
@@ -65,7 +70,7 @@ pub struct SetContents {
     pub partitions: usize,
     /// Total size of all files.
     pub bytes: u64,
-    /// The namespaces, sorted by name.
+    /// The namespaces, sorted by name. See also [`super::namespaces_at_time`].
     pub namespaces: Vec<NamespaceRevision>,
     /// An error message for each newer set that was skipped because it cannot be restored.
     pub passed_over: Vec<String>,
@@ -82,7 +87,7 @@ pub struct SetContents {
 pub struct NamespaceRevision {
     /// The namespace's name.
     pub namespace: String,
-    /// Its revision in the snapshot, or 1 if it was never written to.
+    /// Its revision in the snapshot, 1 if it was never written to, or 0 if the set does not have it.
     pub revision: i64,
 }
 
@@ -104,19 +109,8 @@ pub(super) fn space_of(namespace: &Namespace) -> Space {
     Space::new(Slot::of_namespace(&namespace.name), NamespaceId(namespace.id))
 }
 
-/// The selected set, and what the search found about its neighbours.
-#[derive(Debug)]
-struct ChosenSet {
-    set: SetManifest,
-    map: ClusterMap,
-    /// Why newer sets were skipped.
-    passed_over: Vec<String>,
-    /// The newest older set that appears to be complete.
-    before: Option<u64>,
-}
-
 impl RestoreSource {
-    /// Finds a set in the repository at `url`: `file:///path`, or `s3://bucket/prefix` with credentials from
+    /// Finds a set of all partitions in the repository at `url`: `file:///path`, or `s3://bucket/prefix` with credentials from
     /// the environment. `cluster` may be `None` if the repository holds only one cluster.
     pub async fn find(
         url: &str,
@@ -125,6 +119,18 @@ impl RestoreSource {
         selector: SetSelector,
         env: &Env,
     ) -> Result<RestoreSource, RestoreError> {
+        let repository = RestoreSource::open(url, keys, cluster, env).await?;
+        let source = RestoreSource::from_repository(repository, url, selector).await?;
+        source.require_complete().map(|()| source)
+    }
+
+    /// Opens one cluster's part of the repository at `url`; see [`RestoreSource::find`].
+    pub(crate) async fn open(
+        url: &str,
+        keys: Keys,
+        cluster: Option<ClusterId>,
+        env: &Env,
+    ) -> Result<Repository, RestoreError> {
         if url.split('/').nth(2).is_some_and(|host| host.contains('@')) {
             let text = "the URL must not contain credentials; set them in the environment";
             return Err(Error::new("open", "the repository", Cause::Invalid(text.to_owned())).into());
@@ -137,7 +143,7 @@ impl RestoreSource {
             .await?
             .with_keys(keys);
         let cluster = choose_cluster(url, all.clusters().await?, cluster)?;
-        RestoreSource::from_repository(all.for_cluster(cluster), url, selector).await
+        Ok(all.for_cluster(cluster))
     }
 
     /// Finds a set in an open repository. `url` is only used in error messages.
@@ -146,18 +152,29 @@ impl RestoreSource {
         url: &str,
         selector: SetSelector,
     ) -> Result<RestoreSource, RestoreError> {
+        RestoreSource::for_scope(repository, url, Scope::Cluster, selector).await
+    }
+
+    /// Like [`RestoreSource::from_repository`], but considers only the partitions that `scope` needs.
+    pub(crate) async fn for_scope(
+        repository: Repository,
+        url: &str,
+        scope: Scope,
+        selector: SetSelector,
+    ) -> Result<RestoreSource, RestoreError> {
         let SetSelector::PointInTime { time_ms, set } = selector else {
-            return RestoreSource::from_set(repository, url, selector).await;
+            return RestoreSource::from_set(repository, url, scope, selector).await;
         };
-        RestoreSource::from_archive(repository, url, time_ms, set).await
+        RestoreSource::from_archive(repository, url, scope, time_ms, set).await
     }
 
     async fn from_set(
         repository: Repository,
         url: &str,
+        scope: Scope,
         selector: SetSelector,
     ) -> Result<RestoreSource, RestoreError> {
-        let chosen = choose(url, sets(&repository).await?, selector)?;
+        let chosen = choose(url, sets(&repository).await?, scope, selector)?;
         let repository = repository.requiring_encryption(!chosen.set.key_ids.is_empty());
         let read = chosen.set.ids().map(|id| {
             let manifest = repository.manifest(id);
@@ -172,29 +189,41 @@ impl RestoreSource {
         Ok(RestoreSource {
             url: url.to_owned(),
             repository,
+            scope,
             chosen: Arc::new(chosen),
             snapshots: snapshots.into(),
             replay: None,
+            is_latest: false,
             later_data: None,
         })
     }
 
-    /// Summarizes what the set would restore.
-    pub fn contents(&self) -> SetContents {
-        let ChosenSet { set, map, .. } = &*self.chosen;
+    /// The namespaces of `map`, which may be later than the set, with their revisions in the set.
+    pub(super) fn namespaces_of(&self, map: &ClusterMap) -> Vec<NamespaceRevision> {
         let mut revisions = BTreeMap::new();
         for (id, manifest) in self.snapshots.iter() {
             let found = manifest.revisions.iter();
             revisions.extend(found.map(|entry| ((id.partition, entry.namespace), entry.revision)));
         }
-        let keys = map.namespaces.iter().map(|namespace| {
+        let in_set: BTreeSet<u32> = self.map().namespaces.iter().map(|known| known.id).collect();
+        let describe = |namespace: &Namespace| {
             // The source of a move may still have an older copy.
-            let partition = map.partition_of(Slot::of_namespace(&namespace.name));
+            let partition = self.map().partition_of(Slot::of_namespace(&namespace.name));
+            let unwritten = i64::from(in_set.contains(&namespace.id) && !self.set().lacks(partition));
             NamespaceRevision {
                 namespace: namespace.name.clone(),
-                revision: revisions.get(&(partition, namespace.id)).copied().unwrap_or(1),
+                revision: revisions
+                    .get(&(partition, namespace.id))
+                    .copied()
+                    .unwrap_or(unwritten),
             }
-        });
+        };
+        map.namespaces.iter().map(describe).collect()
+    }
+
+    /// Summarizes what the set would restore.
+    pub fn contents(&self) -> SetContents {
+        let ChosenSet { set, map, .. } = &*self.chosen;
         SetContents {
             cluster_id: set.cluster,
             set: set.number,
@@ -202,7 +231,7 @@ impl RestoreSource {
             labels: set.labels.clone(),
             partitions: self.snapshots.len(),
             bytes: self.size_bytes(),
-            namespaces: keys.collect(),
+            namespaces: self.namespaces_of(map),
             passed_over: self
                 .chosen
                 .passed_over
@@ -221,6 +250,7 @@ impl RestoreSource {
         let map = &self.chosen.map;
         let known = map.namespaces.iter().find(|known| known.name == name);
         let partition = map.partition_of(Slot::of_namespace(name));
+        self.require_partition(partition)?;
         let taken = self.snapshots.iter().find(|(id, _)| id.partition == partition);
         let (Some(known), Some((id, manifest))) = (known, taken) else {
             return Err(self.not_found(name, &format!("in set {}", self.chosen.set.number)));
@@ -235,6 +265,22 @@ impl RestoreSource {
             revision: revision.map_or(1, |entry| entry.revision),
             size_bytes: manifest.size_bytes(),
         })
+    }
+
+    /// Fails if the set is partial.
+    pub(super) fn require_complete(&self) -> Result<(), RestoreError> {
+        if self.chosen.set.is_partial() {
+            return Err(self.chosen.set_error(partial_error(&self.chosen.set)));
+        }
+        Ok(())
+    }
+
+    /// Fails if the set lacks a partition.
+    fn require_partition(&self, partition: PartitionId) -> Result<(), RestoreError> {
+        if self.chosen.set.lacks(partition) {
+            return self.require_complete();
+        }
+        Ok(())
     }
 
     /// The error for a namespace or a service that does not exist in this `place`.
@@ -300,132 +346,6 @@ impl RestoreSource {
     pub(super) fn classify_error(&self, error: Error) -> RestoreError {
         self.chosen.set_error(error)
     }
-}
-
-impl ChosenSet {
-    /// Attributes the error to this set, if its cause is specific to the set.
-    fn set_error(&self, error: Error) -> RestoreError {
-        set_error(self.set.number, self.before, error)
-    }
-}
-
-/// Distinguishes defects of the set, where an older set may work, from failures of the repository.
-fn set_error(set: u64, before: Option<u64>, source: Error) -> RestoreError {
-    match &source.cause {
-        Cause::Missing
-        | Cause::Corrupt(_)
-        | Cause::Format { .. }
-        | Cause::Foreign(_)
-        | Cause::PendingDeletion
-        | Cause::Revoked
-        | Cause::Invalid(_) => RestoreError::UnusableSet { set, before, source },
-        Cause::Credentials
-        | Cause::Rejected
-        | Cause::Throttled
-        | Cause::Timeout
-        | Cause::Unavailable
-        | Cause::MissingKey(_)
-        | Cause::Full
-        | Cause::Local(_) => RestoreError::Repository(source),
-    }
-}
-
-fn choose_cluster(
-    url: &str,
-    found: Vec<ClusterId>,
-    selector: Option<ClusterId>,
-) -> Result<ClusterId, RestoreError> {
-    let url = url.to_owned();
-    match (selector, found.as_slice()) {
-        (Some(id), _) if found.contains(&id) => Ok(id),
-        (Some(id), _) => {
-            let what = format!("snapshots of cluster {id}");
-            Err(RestoreError::NotFound { url, what })
-        }
-        (None, [only]) => Ok(*only),
-        (None, []) => {
-            let what = "snapshots".to_owned();
-            Err(RestoreError::NotFound { url, what })
-        }
-        (None, _) => Err(RestoreError::AmbiguousCluster { url, found }),
-    }
-}
-
-/// Selects a set from `found`, which must be sorted newest first.
-fn choose(
-    url: &str,
-    found: Vec<CatalogEntry<SetId, SetManifest>>,
-    selector: SetSelector,
-) -> Result<ChosenSet, RestoreError> {
-    // A transient error says nothing about the set, so fail instead of falling back to an older one.
-    let read = found.into_iter().map(|found| match found.content {
-        Err(error) if error.cause.is_transient() => Err(error),
-        content => {
-            let read = content.and_then(|set| Ok((complete_map(&set)?, set)));
-            Ok((found.id.number, read))
-        }
-    });
-    let mut newer = read.collect::<Result<Vec<_>, _>>()?;
-    let index = newer.iter().position(|(number, read)| match (selector, read) {
-        (SetSelector::Number(set), _) => set.0 == *number,
-        // Nor does a missing key.
-        (_, Err(error)) if matches!(error.cause, Cause::MissingKey(_)) => true,
-        (SetSelector::Latest | SetSelector::PointInTime { .. }, read) => read.is_ok(),
-        (SetSelector::Until(wall_ms), read) => {
-            read.as_ref().is_ok_and(|(_, set)| set.created_wall_ms <= wall_ms)
-        }
-    });
-    // If no set is usable, report the error of the newest.
-    let index = index.or((selector == SetSelector::Latest && !newer.is_empty()).then_some(0));
-    let Some(index) = index else {
-        let what = match selector {
-            SetSelector::Number(set) => format!("set {set}"),
-            SetSelector::Latest | SetSelector::PointInTime { .. } => "snapshot set".to_owned(),
-            SetSelector::Until(_) => "snapshot set created at or before that time".to_owned(),
-        };
-        let url = url.to_owned();
-        return Err(RestoreError::NotFound { url, what });
-    };
-    let mut older = newer.split_off(index).into_iter();
-    let (number, read) = older.next().expect("the index is in range");
-    let before = older.find(|(_, read)| read.is_ok()).map(|(number, _)| number);
-    let (map, set) = read.map_err(|error| set_error(number, before, error))?;
-    let errors = newer.into_iter().filter_map(|(_, read)| read.err());
-    let passed_over = match selector {
-        SetSelector::Number(_) | SetSelector::PointInTime { .. } => Vec::new(),
-        SetSelector::Latest | SetSelector::Until(_) => errors.map(|error| error.to_string()).collect(),
-    };
-    Ok(ChosenSet {
-        set,
-        map,
-        passed_over,
-        before,
-    })
-}
-
-/// Returns the set's cluster map, after checking that the set covers every partition and that this build
-/// supports its cluster version.
-fn complete_map(set: &SetManifest) -> Result<ClusterMap, Error> {
-    let refuse = |cause| Err(Error::new("restore", format!("set {}", set.number), cause));
-    let corrupt = |text: &str| refuse(Cause::Corrupt(text.to_owned()));
-    let Ok(map) = decode_map(&set.map) else {
-        return corrupt("the set's cluster map cannot be decoded");
-    };
-    let Some(cluster) = &map.cluster else {
-        return corrupt("the set has no cluster map");
-    };
-    if cluster.version > CLUSTER_VERSION.0 {
-        return refuse(Cause::Format {
-            found: cluster.version,
-            known: CLUSTER_VERSION.0,
-        });
-    }
-    let mapped = map.partitions.iter().map(|partition| partition.id);
-    if !mapped.eq(set.ids().map(|id| id.partition.0)) {
-        let text = "the set does not cover all partitions".to_owned();
-        return refuse(Cause::Invalid(text));
-    }
-    Ok(map)
 }
 
 #[cfg(test)]

@@ -8,16 +8,18 @@ use repository::log_archive::LogArchive;
 use repository::{Cause, Error, Repository, SetManifest};
 use types::PartitionId;
 
-use super::RestoreError;
+use super::{RestoreError, Scope};
 use crate::snapshotter::{decode_map, sets};
 
 /// The sets and the log archive of one cluster.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     pub(crate) archive: LogArchive,
+    /// What the windows are for.
+    pub(super) scope: Scope,
     /// The sets that the archive continues, newest first.
     pub(crate) windows: Vec<Window>,
-    /// The numbers and the times of all readable sets, newest first.
+    /// The numbers and the times of all readable sets that have the scope, newest first.
     sets: Vec<(u64, u64)>,
     /// The newest set whose key is missing, and the error that names the key.
     missing_key: Option<(u64, Error)>,
@@ -35,12 +37,6 @@ pub(crate) fn owners(map: &ClusterMap) -> BTreeSet<PartitionId> {
     let ids = map.partitions.iter().map(|partition| PartitionId(partition.id));
     ids.filter(|id| *id == PartitionId::META || map.has_slots(id.0))
         .collect()
-}
-
-/// The last time to which the archive continues a set, if there is any.
-pub(crate) fn covered_until_ms(archive: &LogArchive, set: &SetManifest) -> Option<u64> {
-    let until_ms = archive.covered_until_ms(set, owners(&decode_map(&set.map).ok()?));
-    (until_ms >= set.created_wall_ms).then_some(until_ms)
 }
 
 /// The end of the second that holds `from_ms`. A restore to a second includes all of it.
@@ -72,17 +68,17 @@ pub(super) fn format_time(time_ms: u64) -> String {
 impl Timeline {
     /// Reads the windows of the sets from the newest one that precedes `from_ms`. The archive has many objects, and only
     /// those after that set are listed.
-    pub(crate) async fn read(repository: &Repository, from_ms: u64) -> Result<Timeline, Error> {
+    pub(crate) async fn read(repository: &Repository, scope: Scope, from_ms: u64) -> Result<Timeline, Error> {
         let mut readable = Vec::new();
         let mut missing_key = None;
         for entry in sets(repository).await? {
             match entry.content {
-                Ok(set) => readable.push(set),
+                Ok(set) if scope.is_in(&set) => readable.push(set),
                 Err(error) if error.cause.is_transient() => return Err(error),
                 Err(error) if matches!(error.cause, Cause::MissingKey(_)) => {
                     missing_key = missing_key.or(Some((entry.id.number, error)))
                 }
-                Err(_) => {}
+                Ok(_) | Err(_) => {}
             }
         }
         let first = readable.iter().position(|set| set.created_wall_ms <= from_ms);
@@ -92,7 +88,7 @@ impl Timeline {
         let window = |set: &SetManifest| {
             Some(Window {
                 set: set.number,
-                times_ms: set.created_wall_ms..=covered_until_ms(&archive, set)?,
+                times_ms: set.created_wall_ms..=scope.until_ms(&archive, set)?,
             })
         };
         let listed = readable.iter().take(first.map_or(usize::MAX, |first| first + 1));
@@ -103,6 +99,7 @@ impl Timeline {
                 .map(|set| (set.number, set.created_wall_ms))
                 .collect(),
             archive,
+            scope,
             missing_key,
         })
     }
@@ -121,7 +118,11 @@ impl Timeline {
                 "set {newer} of {taken} is later than the end of the log archive; restore without --to to get it"
             ));
         }
-        self.archive.segments.iter().find_map(|(partition, segments)| {
+        let needed = self.scope.partitions(&decode_map(&set.map).ok()?);
+        let logs = self.archive.segments.iter();
+        let mut logs =
+            logs.filter(|(partition, _)| self.scope == Scope::Cluster || needed.contains(partition));
+        logs.find_map(|(partition, segments)| {
             let last = segments.last()?.id;
             let reached = self.archive.chain(set, *partition).segments.pop();
             let is_cut_off =
@@ -198,6 +199,7 @@ mod tests {
             let windows = [(3, 50_200..=60_500), (2, 20_000..=30_500), (1, 10_000..=30_400)];
             let mut timeline = Timeline {
                 archive: LogArchive::default(),
+                scope: Scope::Cluster,
                 windows: windows.map(|(set, times_ms)| Window { set, times_ms }).into(),
                 sets: Vec::new(),
                 missing_key: None,

@@ -21,13 +21,13 @@ pub fn begin(
     let label = |(key, value)| Label { key, value };
     let all = map.partitions.iter().map(|known| known.id);
     Ok(Begin {
-        // A partial set would be mistaken for the latest backup of the whole cluster.
         with_set: requested.iter().map(|requested| requested.partition).eq(all),
         partitions: requested,
         labels: request.labels.into_iter().map(label).collect(),
         cause: Cause::Manual as i32,
         namespace: space.map_or(0, |space| space.id.0),
         generation: 0,
+        without_quorum: Vec::new(),
     })
 }
 

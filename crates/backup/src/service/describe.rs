@@ -100,6 +100,7 @@ pub fn job(job: &Job, map: &ClusterMap) -> v1::SnapshotJob {
         bytes_sent: job.sent_bytes,
         bytes_reused: job.reused_bytes,
         error: job.text.clone(),
+        partial_set: if job.has_partial_set() { job.set } else { 0 },
     }
 }
 

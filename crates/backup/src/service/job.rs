@@ -13,6 +13,7 @@ use node::{Core, ServerError};
 use proto::peer::NodeReport;
 use proto::v1;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use types::PartitionId;
@@ -20,6 +21,7 @@ use types::PartitionId;
 use super::describe;
 use super::describe::{JobDetails, Progress};
 use super::{Service, convert, refusal};
+use crate::quorum::without_quorum;
 use crate::snapshotter::{RepositoryFailure, job_span};
 
 /// Changes within this window are sent as one update. The final update is sent immediately.
@@ -28,6 +30,8 @@ const COALESCE_WINDOW: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Concurrent ReadIndex requests when a job is created.
 const READ_INDEX_CONCURRENCY: usize = 64;
+/// Time without a ReadIndex after which the nodes are asked whether the partition can have a quorum.
+const READ_INDEX_WAIT: Duration = Duration::from_secs(1);
 
 /// See `Snapshots.Create`.
 pub(super) async fn create(
@@ -62,12 +66,41 @@ async fn begin(service: &Service, request: v1::CreateSnapshotRequest) -> Result<
         name => Some(core.find_key_space(name).await?),
     };
     let mut begin = convert::begin(request, space.as_ref(), &core.map())?;
-    begin.partitions = stream::iter(begin.partitions)
+    add_read_indexes(core, &mut begin).await?;
+    Ok(begin)
+}
+
+/// Gives each partition of a job its ReadIndex, or lists it as having no quorum. An election is awaited.
+async fn add_read_indexes(core: &Core, begin: &mut Begin) -> Result<(), ServerError> {
+    let deadline = Instant::now() + READ_INDEX_WAIT;
+    let try_briefly = |requested| async move {
+        let confirmed = timeout_at(deadline, with_read_index(core, requested)).await;
+        confirmed.ok().and_then(Result::ok).ok_or(requested)
+    };
+    let tries = stream::iter(std::mem::take(&mut begin.partitions)).map(try_briefly);
+    let tries: Vec<_> = tries.buffer_unordered(READ_INDEX_CONCURRENCY).collect().await;
+    let mut slow = Vec::new();
+    for tried in tries {
+        match tried {
+            Ok(confirmed) => begin.partitions.push(confirmed),
+            Err(requested) => slow.push(requested),
+        }
+    }
+    let suspects: Vec<u32> = slow.iter().map(|requested| requested.partition).collect();
+    let lost = without_quorum(core, &suspects).await;
+    // A job that could take nothing is rejected instead.
+    if !begin.partitions.is_empty() || lost.len() < slow.len() {
+        let skipped = slow.extract_if(.., |requested| lost.contains(&PartitionId(requested.partition)));
+        begin.partitions.extend(skipped);
+        begin.without_quorum = lost.iter().map(|id| id.0).collect();
+    }
+    let confirmed: Vec<_> = stream::iter(slow)
         .map(|requested| with_read_index(core, requested))
         .buffer_unordered(READ_INDEX_CONCURRENCY)
         .try_collect()
         .await?;
-    Ok(begin)
+    begin.partitions.extend(confirmed);
+    Ok(())
 }
 
 /// Raises the minimum index to the partition's ReadIndex, so that the snapshot contains every write

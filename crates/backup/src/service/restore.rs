@@ -29,11 +29,13 @@ use service_machine::guard::Initiator;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
-use types::{ClusterId, PartitionId, SnapshotSetId};
+use types::{ClusterId, Slot, SnapshotSetId};
 
 use super::{Service, refusal};
 use crate::access;
-use crate::restore::{FetchedNamespace, RestoreError, RestoreSource, SetSelector, Workspace, fetch};
+use crate::restore::{
+    FetchedNamespace, RestoreError, RestoreSource, Scope, SetSelector, Workspace, fetch, preview,
+};
 use crate::snapshotter::Snapshotter;
 use crate::status::restore_status;
 
@@ -168,12 +170,15 @@ impl RestoreCall {
         let finding = self.snapshotter.spawn(async move {
             let selector = selector(&request);
             let cluster = Some(ClusterId(request.cluster_id)).filter(|id| id.0 != 0);
+            let scope = Scope::Slot(Slot::of_namespace(&request.namespace));
             let source = if request.from.is_empty() {
                 let own = snapshotter.repository().await?;
                 let repository = cluster.map_or(own.clone(), |cluster| own.for_cluster(cluster));
-                RestoreSource::from_repository(repository, &snapshotter.settings().url, selector).await?
+                RestoreSource::for_scope(repository, &snapshotter.settings().url, scope, selector).await?
             } else {
-                RestoreSource::find(&request.from, snapshotter.keys().await?, cluster, selector, &env).await?
+                let repository =
+                    RestoreSource::open(&request.from, snapshotter.keys().await?, cluster, &env).await?;
+                RestoreSource::for_scope(repository, &request.from, scope, selector).await?
             };
             Ok::<_, RestoreError>((source.contents(), source))
         });
@@ -201,11 +206,27 @@ impl RestoreCall {
             restored_to_ms: from.restored_to_ms.unwrap_or(0),
             ..v1::NamespaceRestore::default()
         };
-        Ok(if self.request.dry_run {
-            Stage::Done
-        } else {
-            Stage::Fetch(Box::new(source), size_bytes)
-        })
+        if !self.request.dry_run {
+            return Ok(Stage::Fetch(Box::new(source), size_bytes));
+        }
+        if source.time_ms().is_some() {
+            self.preview(source).await?;
+        }
+        Ok(Stage::Done)
+    }
+
+    /// Describes the namespace at the source's time instead of in its set. Only the meta partition is downloaded.
+    async fn preview(&mut self, source: RestoreSource) -> Result<(), Status> {
+        let permits = self.snapshotter.scheduler().upload.clone();
+        let workspace = Workspace::on_node(self.service.core(), permits, 0).map_err(restore_status)?;
+        let name = self.request.namespace.clone();
+        let reading = self
+            .snapshotter
+            .spawn(async move { preview(&workspace, source, &name).await });
+        let (time_ms, services) = reading.await.map_err(stopping_status)?.map_err(restore_status)?;
+        self.progress.restored_to_ms = time_ms.unwrap_or(0);
+        self.progress.omitted_services = services;
+        Ok(())
     }
 
     /// Rejects a non-empty target before anything is downloaded. The state machine makes the authoritative
@@ -232,35 +253,10 @@ impl RestoreCall {
 
     fn fetch(&mut self, source: RestoreSource, size_bytes: u64) -> Result<Stage, Status> {
         let core = self.service.core();
-        let free_bytes = core.disk_guard().free_bytes();
-        if core.disk_guard().is_full() || free_bytes / 2 < size_bytes {
-            let needed_bytes = size_bytes.saturating_mul(2);
-            return Err(restore_status(RestoreError::InsufficientSpace {
-                needed_bytes,
-                free_bytes,
-            }));
-        }
-        let replica = core.replica(PartitionId::META);
-        let store = replica
-            .ok_or_else(|| Status::unavailable("this node has not opened its meta replica yet"))?
-            .store();
+        let permits = self.snapshotter.scheduler().upload.clone();
+        let workspace = Workspace::on_node(core, permits, size_bytes).map_err(restore_status)?;
         let env = core.env().clone();
-        let bytes = Arc::<AtomicU64>::default();
-        let disk_guard = core.disk_guard().clone();
-        let check_space = move |needed_bytes: u64| {
-            // Stop well before clients' writes would be rejected.
-            if disk_guard.is_full() || disk_guard.free_bytes().saturating_sub(needed_bytes) < free_bytes / 4 {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            Ok(())
-        };
-        let workspace = Workspace {
-            receive: Arc::new(move || store.receive()),
-            check: Arc::new(check_space),
-            blocking: env.blocking,
-            permits: self.snapshotter.scheduler().upload.clone(),
-            fetched: bytes.clone(),
-        };
+        let bytes = workspace.fetched.clone();
         let name = self.request.namespace.clone();
         let revision = Some(self.request.to_revision).filter(|revision| *revision != 0);
         let task = self

@@ -22,16 +22,15 @@ use crate::status::repository_status;
 /// Manifests read concurrently.
 const MANIFEST_CONCURRENCY: usize = 16;
 
-/// Finds the set with this number, or the latest readable set if `number` is 0. It does not skip a set whose key is
-/// missing.
+/// Finds the set with this number, or the latest readable and complete set if `number` is 0. It does not skip a set
+/// whose key is missing.
 pub(super) async fn find(repository: &Repository, number: u64) -> Result<(SetId, SetManifest), Error> {
     let sets = sets(repository).await?.into_iter();
     let mut matching = sets.filter(|set| match number {
-        0 => set
-            .content
-            .as_ref()
-            .err()
-            .is_none_or(|error| matches!(error.cause, Cause::MissingKey(_))),
+        0 => match &set.content {
+            Ok(set) => !set.is_partial(),
+            Err(error) => matches!(error.cause, Cause::MissingKey(_)),
+        },
         number => set.id.number == number,
     });
     match matching.next() {
@@ -60,6 +59,7 @@ fn describe(id: SetId, set: &SetManifest, pins: &[SetId], jobs: &BTreeMap<u64, u
         partitions: set.snapshots.iter().map(partition).collect(),
         damage: String::new(),
         key_ids: set.key_ids.clone(),
+        missing_partitions: set.missing_partitions.clone(),
     }
 }
 
@@ -183,15 +183,19 @@ pub(super) fn prune(service: &Service, dry_run: bool) -> Result<PruneStream, Sta
         let now_ms = core.env().clock.wall_ms();
         let list_candidates = move |repository: Repository| async move {
             let pins = repository.pins().await?;
-            let sets = sets(&repository).await?.into_iter();
-            let kept = sets.map(|set| RetentionCandidate {
+            let sets = sets(&repository).await?;
+            let partial = sets
+                .iter()
+                .filter(|set| set.content.as_ref().is_ok_and(SetManifest::is_partial));
+            let partial: Vec<SetId> = partial.map(|set| set.id).collect();
+            let kept = sets.into_iter().map(|set| RetentionCandidate {
                 id: set.id,
                 age_ms: now_ms.saturating_sub(set.published_ms),
                 exempt: pins.contains(&set.id),
             });
-            Ok(kept.collect::<Vec<RetentionCandidate<SetId>>>())
+            Ok((kept.collect::<Vec<RetentionCandidate<SetId>>>(), partial))
         };
-        let before = snapshotter
+        let (before, partial) = snapshotter
             .query_repository(list_candidates)
             .await
             .map_err(repository_status)?;
@@ -201,7 +205,7 @@ pub(super) fn prune(service: &Service, dry_run: bool) -> Result<PruneStream, Sta
                 set.exempt |= set.age_ms < grace_ms;
                 set
             };
-            let surplus = kept.expired(before.into_iter().map(old).collect());
+            let surplus = kept.expired_sets(before.into_iter().map(old).collect(), |id| partial.contains(id));
             return Ok(v1::PrunedSnapshots {
                 sets: surplus.iter().map(|id| id.number).collect(),
                 ..v1::PrunedSnapshots::default()
@@ -215,7 +219,7 @@ pub(super) fn prune(service: &Service, dry_run: bool) -> Result<PruneStream, Sta
             swept.bytes += next.bytes;
             swept.errors = next.errors;
         }
-        let after = snapshotter
+        let (after, _) = snapshotter
             .with_repository(list_candidates)
             .await
             .map_err(repository_status)?;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Service;
-use crate::restore::{Timeline, Window};
+use crate::restore::{Scope, Timeline, Window};
 use crate::status::repository_status;
 
 /// A listing that takes this long is kept.
@@ -65,13 +65,13 @@ pub(super) async fn list(service: &Service) -> Result<v1::RestorableTimes, Statu
 async fn read(repository: &Repository, cache: &mut Option<Listing>) -> Result<(Timeline, u64), Error> {
     if let Some(listing) = cache.as_ref().filter(|listing| listing.at.elapsed() < KEPT) {
         let listed_ms = listing.windows.iter().map(|window| *window.times_ms.end()).max();
-        let mut timeline = Timeline::read(repository, listed_ms.unwrap_or(0)).await?;
+        let mut timeline = Timeline::read(repository, Scope::Cluster, listed_ms.unwrap_or(0)).await?;
         timeline.add_earlier(&listing.windows);
         let size_bytes = listing.size_bytes.max(timeline.archive.size_bytes());
         return Ok((timeline, size_bytes));
     }
     let at = Instant::now();
-    let timeline = Timeline::read(repository, 0).await?;
+    let timeline = Timeline::read(repository, Scope::Cluster, 0).await?;
     let size_bytes = timeline.archive.size_bytes();
     *cache = (at.elapsed() >= SLOW).then(|| Listing {
         at,

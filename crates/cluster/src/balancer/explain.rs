@@ -12,8 +12,13 @@ pub(super) struct Evidence<'a> {
     pub(super) policy: &'a ReshapePolicy,
 }
 
-fn mebibytes(size_bytes: u64) -> String {
-    format!("{:.1} MiB", size_bytes as f64 / f64::from(1 << 20))
+/// Formats in MiB, or in KiB if it is less than one.
+pub(super) fn size(bytes: u64) -> String {
+    if bytes < 1 << 20 {
+        format!("{:.1} KiB", bytes as f64 / f64::from(1 << 10))
+    } else {
+        format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+    }
 }
 
 fn name(verdict: &Verdict) -> &'static str {
@@ -46,7 +51,7 @@ impl Evidence<'_> {
     pub(super) fn reason(&self, id: PartitionId, verdict: &Verdict) -> String {
         let load = self.load.partitions.get(&id).cloned().unwrap_or_default();
         let node = self.load.nodes.get(&load.leader).copied().unwrap_or_default();
-        let limit = mebibytes(self.policy.split_bytes);
+        let limit = size(self.policy.split_bytes);
         let saturation = format!(
             "its leader is {}% busy at {} writes/s",
             node.busy_percent.max(load.apply_percent),
@@ -59,7 +64,7 @@ impl Evidence<'_> {
                 "it has no slots, and is retired once the log archive, if any, has its log".to_owned()
             }
             Verdict::BackingOff => "its last move has recently failed or was cancelled".to_owned(),
-            Verdict::TooLarge(_) => format!("it has {}, more than {limit}", mebibytes(load.size_bytes())),
+            Verdict::TooLarge(_) => format!("it has {}, more than {limit}", size(load.size_bytes())),
             Verdict::Saturated(_, Spare::Node(node)) => {
                 format!("{saturation}, and node {node} leads no busy partition")
             }
@@ -67,7 +72,7 @@ impl Evidence<'_> {
             Verdict::Outgrown(slot, Limit::Size) => format!(
                 "namespace {} has {}, more than {limit}, and cannot be split",
                 self.namespaces(*slot),
-                mebibytes(load.sizes[slot])
+                size(load.sizes[slot])
             ),
             Verdict::Outgrown(slot, Limit::Load) => format!(
                 "{saturation}, mostly to namespace {}, which cannot be split",

@@ -9,9 +9,11 @@ use env::Blocking;
 use machine::record::{kv, ownership};
 use machine::{View, ViewError};
 use node::Core;
-use proto::peer::{NodeLoad, PartitionLoad, SlotLoad};
+use proto::peer::{NodeLoad, PartitionLoad, QuotaUse, SlotLoad};
 use tokio::runtime::Handle;
 use types::{PartitionId, Slot};
+
+use super::quotas::QuotaTracker;
 
 /// The counters at the previous sample.
 #[derive(Default)]
@@ -19,21 +21,36 @@ pub(super) struct Sampler {
     at: Duration,
     busy: Duration,
     partitions: BTreeMap<PartitionId, Reading>,
+    quotas: QuotaTracker,
 }
 
 struct Reading {
     term: u64,
     applied: u64,
     apply_time: Duration,
-    sizes: BTreeMap<Slot, u64>,
+    usage: Usage,
 }
 
-fn slot_sizes(view: &dyn View) -> Result<BTreeMap<Slot, u64>, ViewError> {
-    let mut sizes = BTreeMap::new();
+/// The space that a partition's key spaces use.
+#[derive(Clone, Default)]
+struct Usage {
+    sizes: BTreeMap<Slot, u64>,
+    quotas: Vec<QuotaUse>,
+}
+
+fn read_usage(view: &dyn View) -> Result<Usage, ViewError> {
+    let mut usage = Usage::default();
     for (space, _) in ownership::served_spaces(view, 0)? {
-        *sizes.entry(space.slot).or_default() += kv::namespace(view, space)?.total_bytes;
+        let namespace = kv::namespace(view, space)?;
+        *usage.sizes.entry(space.slot).or_default() += namespace.total_bytes;
+        usage.quotas.push(QuotaUse {
+            namespace: space.namespace.0,
+            used_bytes: namespace.used_bytes(),
+            quota_bytes: namespace.quota_bytes(),
+            rejects_writes: false,
+        });
     }
-    Ok(sizes)
+    Ok(usage)
 }
 
 impl Sampler {
@@ -44,6 +61,7 @@ impl Sampler {
         let percent = |time: Duration| (100.0 * time.as_secs_f64() / elapsed_s).min(100.0) as u32;
         let writes = core.metrics().slot_writes.iter();
         let writes: Vec<u64> = writes.map(|count| count.swap(0, Ordering::Relaxed)).collect();
+        let rejections = std::mem::take(&mut *core.metrics().quota_rejections.lock());
         let runtime = Handle::current().metrics();
         let workers = runtime.num_workers();
         // The runtime measures real time, which a simulation must not depend on.
@@ -57,6 +75,7 @@ impl Sampler {
             busy_percent: percent(busy.saturating_sub(self.busy) / workers as u32),
             workers: workers as u32,
             partitions: Vec::new(),
+            quotas: Vec::new(),
         };
         self.at = now;
         self.busy = busy;
@@ -68,7 +87,7 @@ impl Sampler {
                 continue;
             };
             if let Some(before) = before.filter(|before| before.term == reading.term) {
-                let slots = reading.sizes.iter().map(|(slot, size_bytes)| SlotLoad {
+                let slots = reading.usage.sizes.iter().map(|(slot, size_bytes)| SlotLoad {
                     slot: slot.0.into(),
                     size_bytes: *size_bytes,
                     writes_per_second: (writes[usize::from(slot.0)] as f64 / elapsed_s).round() as u64,
@@ -81,6 +100,8 @@ impl Sampler {
             }
             self.partitions.insert(partition, reading);
         }
+        let quotas = self.partitions.values().flat_map(|reading| &reading.usage.quotas);
+        load.quotas = self.quotas.select(quotas.copied(), &rejections);
         load
     }
 }
@@ -92,17 +113,17 @@ async fn read(core: &Core, replica: raft::Replica, before: Option<&Reading>) -> 
     }
     let indexes = replica.log_indexes();
     let apply_time = replica.apply_time();
-    let sizes = match before.filter(|before| before.applied == indexes.applied) {
-        Some(before) => before.sizes.clone(),
+    let usage = match before.filter(|before| before.applied == indexes.applied) {
+        Some(before) => before.usage.clone(),
         None => {
-            let sizes = core.env().blocking.run(move || slot_sizes(&*replica.view()));
-            sizes.await.ok()?.ok()?
+            let usage = core.env().blocking.run(move || read_usage(&*replica.view()));
+            usage.await.ok()?.ok()?
         }
     };
     Some(Reading {
         term: indexes.term,
         applied: indexes.applied,
         apply_time,
-        sizes,
+        usage,
     })
 }

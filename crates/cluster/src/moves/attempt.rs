@@ -8,13 +8,14 @@ use machine::ViewError;
 use machine::command::{TransferBegin, TransferFill, TransferStep};
 use machine::outcome::{Empty, RefusalKind};
 use machine::record::meta::{
-    AbortAttempt, ClusterMap, CommitAttempt, MoveChange, MoveState, NodeState, SlotMove, StartAttempt,
+    AbortAttempt, ClusterMap, CommitAttempt, MoveChange, MoveState, SlotMove, StartAttempt,
 };
 use machine::record::snapshot;
 use machine::transfer::{BaseHash, SlotCopy, verification};
 use node::meta::allocated;
 use node::{Core, RecentWrites, ServerError};
 use planner::placement::is_converged;
+use planner::zones::VoterTargets;
 use proto::peer::NodeReport;
 use tokio::time::{Instant, sleep, timeout};
 use types::limits::{MOVE_BACKLOG_BYTES, REPLICATION_FACTOR};
@@ -121,11 +122,12 @@ pub(crate) fn is_replicated(
     partition: PartitionId,
 ) -> bool {
     let groups = observed(reports).partitions;
-    let active = map.nodes.iter().filter(|node| node.state() == NodeState::Active);
-    let needed = active.count().min(REPLICATION_FACTOR);
-    let desired = map.partitions.iter().find(|known| known.id == partition.0);
-    let found = desired.zip(groups.get(&partition));
-    found.is_some_and(|(desired, group)| is_converged(desired, group) && group.voters.len() >= needed)
+    let Some((desired, group)) = map.partition(partition).zip(groups.get(&partition)) else {
+        return false;
+    };
+    // With five voters on five nodes, one dead node must not stop all moves.
+    let reachable = reports.len().max(REPLICATION_FACTOR);
+    is_converged(desired, group) && group.voters.len() >= VoterTargets::new(map).of(desired).min(reachable)
 }
 
 pub(crate) fn is_taking_set(core: &Core) -> Result<bool, ServerError> {

@@ -11,8 +11,10 @@ use machine::record::meta::{
 use node::MetaWriter;
 use node::meta::allocated;
 use node::{Core, ServerError};
+use proto::peer::NodeReport;
 use proto::v1;
-use types::{NodeId, PartitionId};
+use types::epoch::PARTITION_RECOVERY_SINCE;
+use types::{ClusterVersion, NodeId, PartitionId};
 
 use crate::{LeaderMove, balance_once};
 
@@ -182,6 +184,50 @@ pub(super) fn failed_precondition(text: String) -> ServerError {
         text,
         detail: 0,
     })
+}
+
+/// Refreshes the map, and fails with `refusal` unless the cluster is at least at version `since`.
+pub(super) async fn require_version(
+    core: &Core,
+    since: ClusterVersion,
+    refusal: &str,
+) -> Result<(), ServerError> {
+    core.read_map().await?;
+    if core.map().version() < since {
+        return Err(failed_precondition(format!(
+            "{refusal} until all nodes are upgraded"
+        )));
+    }
+    Ok(())
+}
+
+/// Implements `Cluster.RemoveDestroyedNode`.
+pub(super) async fn remove_destroyed_node(
+    meta: &MetaWriter,
+    request: v1::NodeRequest,
+) -> Result<v1::NodeResponse, ServerError> {
+    let core = &meta.core;
+    require_version(
+        core,
+        PARTITION_RECOVERY_SINCE,
+        "a node that holds replicas cannot be removed",
+    )
+    .await?;
+    let node = request.node;
+    let reports = core.collect_reports(&[PartitionId::META.0], false).await;
+    let is_member = core.map().members().any(|member| member.id == node);
+    // It may be cut off only from this node.
+    let hears_it = |report: &NodeReport| report.silent_peers.iter().all(|peer| peer.node != node);
+    if is_member && reports.values().any(hears_it) {
+        let text = format!("node {node} is not destroyed: it is running; drain it first");
+        return Err(failed_precondition(text));
+    }
+    change_node(
+        meta,
+        Change::RemoveDestroyedNode(NodeRef { node }),
+        request.session,
+    )
+    .await
 }
 
 /// Implements `Cluster.RemoveNode`. The node must be drained, so that at most its learner of the meta

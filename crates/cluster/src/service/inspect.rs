@@ -6,21 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use machine::record::meta::{ClusterMap, NodeState, Partition};
+use machine::record::meta::{ClusterMap, NodeState, Partition, Presence};
 use node::rpc::RpcStream;
 use node::{Core, ServerError};
 use planner::ObservedCluster;
 use proto::peer::{NodeReport, ReplicaReport};
 use proto::v1;
-use types::{NodeId, PartitionId, ReplicaId, Slot};
+use types::{NodeId, PartitionId, Slot};
 
-use crate::{compare, observed};
+use crate::compare;
+use crate::observe::{observed, without_stale_leaders};
 
 /// Maximum number of partition ids in a `ListPartitions` request: all data partitions and the meta partition.
 const MAX_LISTED_PARTITIONS: usize = types::limits::PARTITIONS as usize + 1;
-
-/// Maximum number of certificates in a status.
-const MAX_LISTED_CERTIFICATES: usize = 1000;
 
 fn state_name(state: i32) -> &'static str {
     match NodeState::try_from(state) {
@@ -35,8 +33,7 @@ fn revision(map: &ClusterMap) -> u64 {
     map.cluster.as_ref().map_or(0, |cluster| cluster.map_revision)
 }
 
-/// Collects the nodes' reports, without the claims of leaders that have lost their quorum. Such a replica still
-/// considers itself the leader, but can serve nothing.
+/// Collects the nodes' reports, without the claims of leaders that have lost their quorum.
 async fn collect_reports(core: &Core, partitions: &[u32], sizes: bool) -> BTreeMap<NodeId, NodeReport> {
     let request = proto::peer::StatusAsk {
         partitions: partitions.to_vec(),
@@ -44,166 +41,6 @@ async fn collect_reports(core: &Core, partitions: &[u32], sizes: bool) -> BTreeM
         ..Default::default()
     };
     without_stale_leaders(core.collect_detailed_reports(&request).await)
-}
-
-fn without_stale_leaders(mut reports: BTreeMap<NodeId, NodeReport>) -> BTreeMap<NodeId, NodeReport> {
-    let reachable: BTreeSet<u64> = reports.keys().map(|node| node.0).collect();
-    for replica in reports.values_mut().flat_map(|report| &mut report.replicas) {
-        let voters = replica.members.iter().filter(|member| member.voter);
-        let reachable_voters = voters.clone().filter(|voter| reachable.contains(&voter.node));
-        replica.leads &= 2 * reachable_voters.count() > voters.count();
-    }
-    reports
-}
-
-/// Implements `Cluster.Status`.
-pub(super) async fn status(core: &Core) -> v1::StatusResponse {
-    let map = core.map();
-    let request = proto::peer::StatusAsk {
-        certificates: true,
-        load: true,
-        ..Default::default()
-    };
-    let reports = without_stale_leaders(core.collect_detailed_reports(&request).await);
-    let certificates = node::report::certificates(&reports)
-        .into_iter()
-        .take(MAX_LISTED_CERTIFICATES);
-    let certificates = certificates.map(|certificate| v1::ProcessCertificate {
-        kind: certificate.kind.clone(),
-        name: certificate.name.clone(),
-        serial: certificate.serial.clone(),
-        issuer: certificate.issuer.clone(),
-        expires_wall_ms: certificate.not_after_ms,
-    });
-    let observed_state = observed(&reports);
-    let members: Vec<_> = map
-        .nodes
-        .iter()
-        .filter(|node| node.state != NodeState::Removed as i32)
-        .collect();
-    let cluster = map.cluster.clone().unwrap_or_default();
-    let with_leader = map
-        .partitions
-        .iter()
-        .filter(|partition| leader(&observed_state, partition.id).is_some())
-        .count();
-    let under_replicated = map
-        .partitions
-        .iter()
-        .filter(|partition| is_under_replicated(partition, &observed_state, members.len()))
-        .count();
-    let mut problems = problems(&map, &reports, &observed_state, with_leader, under_replicated);
-    problems.extend(core.hooks().flat_map(|hooks| hooks.problems(&reports)));
-    let expiries = reports.values().map(|report| report.certificate_expires_wall_ms);
-    v1::StatusResponse {
-        cluster_id: core.cluster_id().0,
-        node_id: core.node_id().0,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster_version: cluster.version,
-        map_revision: cluster.map_revision,
-        nodes: members.len() as u32,
-        nodes_reachable: reports.len() as u32,
-        partitions: map.partitions.len() as u32,
-        partitions_with_leader: with_leader as u32,
-        partitions_under_replicated: under_replicated as u32,
-        frozen: cluster.frozen,
-        problems,
-        certificate_expires_wall_ms: expiries.filter(|ms| *ms != 0).min().unwrap_or(0),
-        certificates: certificates.collect(),
-        notices: core.hooks().flat_map(|hooks| hooks.notices(&reports)).collect(),
-        time_ms: core.raft().time_ms(),
-        auto_partitioning: cluster.auto_partitioning,
-    }
-}
-
-fn leader(observed_state: &ObservedCluster, partition: u32) -> Option<NodeId> {
-    observed_state
-        .partitions
-        .get(&PartitionId(partition))
-        .and_then(|group| group.leader)
-}
-
-/// Whether a partition has fewer healthy, caught-up voters on reachable nodes than it should.
-fn is_under_replicated(partition: &Partition, observed_state: &ObservedCluster, nodes: usize) -> bool {
-    let Some(group) = observed_state.partitions.get(&PartitionId(partition.id)) else {
-        return true;
-    };
-    let healthy = partition
-        .replicas
-        .iter()
-        .filter(|replica| observed_state.alive.contains(&NodeId(replica.node)))
-        .filter(|replica| {
-            let id = ReplicaId(replica.id);
-            group.voters.contains(&id)
-                && group.caught_up.contains(&id)
-                && !observed_state.corrupt.contains(&id)
-        })
-        .count();
-    healthy < types::limits::REPLICATION_FACTOR.min(nodes)
-}
-
-fn problems(
-    map: &ClusterMap,
-    reports: &BTreeMap<NodeId, NodeReport>,
-    observed_state: &ObservedCluster,
-    with_leader: usize,
-    under_replicated: usize,
-) -> Vec<String> {
-    let mut problems = Vec::new();
-    if map.cluster.is_none() {
-        problems.push("this node has not received the cluster map".to_owned());
-    }
-    for node in map
-        .nodes
-        .iter()
-        .filter(|node| node.state != NodeState::Removed as i32)
-    {
-        if !reports.contains_key(&NodeId(node.id)) {
-            problems.push(format!("node {} ({}) is unreachable", node.id, node.name));
-        }
-    }
-    if with_leader < map.partitions.len() {
-        problems.push(format!(
-            "{} of {} partitions have no leader",
-            map.partitions.len() - with_leader,
-            map.partitions.len()
-        ));
-    }
-    if under_replicated > 0 {
-        problems.push(format!(
-            "{under_replicated} partitions are under-replicated (too few caught-up voters)"
-        ));
-    }
-    for report in reports.values() {
-        problems.extend(
-            report
-                .tls_problems
-                .iter()
-                .map(|text| format!("node {}: {text}", report.node)),
-        );
-        if report.disk_full {
-            problems.push(format!(
-                "node {}: disk nearly full, {} bytes free",
-                report.node, report.disk_free_bytes
-            ));
-        }
-        if report.disk_slow {
-            problems.push(format!(
-                "node {}: disk slow; leaders are moved to other nodes where possible",
-                report.node
-            ));
-        }
-        for replica in &report.differing {
-            problems.push(format!(
-                "replica {replica} differs from its leader (reported by node {})",
-                report.node
-            ));
-        }
-    }
-    for replica in &observed_state.corrupt {
-        problems.push(format!("replica {replica} is corrupt and will be replaced"));
-    }
-    problems
 }
 
 /// Implements `Cluster.ListNodes`.
@@ -261,6 +98,8 @@ pub(super) fn describe_nodes(
             version: node.version,
             quick_elections: peer.map_or(0, |peer| peer.quick_elections as u32),
             starting: false,
+            zone: node.zone.clone(),
+            lost: node.presence() == Presence::Lost && node.state() != NodeState::Removed,
         }
     };
     map.nodes.iter().map(describe).collect()

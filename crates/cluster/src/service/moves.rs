@@ -13,7 +13,7 @@ use proto::v1;
 use proto::v1::move_slots_request::Operation;
 use types::{PartitionId, Slot};
 
-use super::change::failed_precondition;
+use super::change::{failed_precondition, require_version};
 use super::namespace::{MAX_CONCURRENT_READS, namespace_stats};
 use crate::moves::{is_replicated, is_taking_set, move_change};
 
@@ -67,18 +67,13 @@ pub(super) async fn set_automatic(
     meta: &MetaWriter,
     request: v1::SetAutoPartitioningRequest,
 ) -> Result<(), ServerError> {
-    meta.core.read_map().await?;
-    check_version(&meta.core.map())?;
+    check_version(&meta.core).await?;
     let change = move_change(MoveChange::SetAutomatic(request.enabled));
     meta.change(change, request.session).await.map(drop)
 }
 
-fn check_version(map: &ClusterMap) -> Result<(), ServerError> {
-    if map.version() < types::epoch::SLOT_MOVES_SINCE {
-        let text = "slots cannot move until all nodes are upgraded";
-        return Err(failed_precondition(text.to_owned()));
-    }
-    Ok(())
+async fn check_version(core: &Core) -> Result<(), ServerError> {
+    require_version(core, types::epoch::SLOT_MOVES_SINCE, "slots cannot move").await
 }
 
 /// Implements `Cluster.ListSlotMoves`.
@@ -97,7 +92,7 @@ pub(super) async fn list(core: &Core) -> Result<v1::ListSlotMovesResponse, Serve
             let replicas = reports.values().flat_map(|report| &report.replicas);
             let received = replicas.filter(|replica| entry.occupies(replica.partition));
             described.copied_bytes = received.map(|replica| replica.received_bytes).max().unwrap_or(0);
-            let is_copying = entry.state() == MoveState::Copying;
+            let is_copying = entry.state() == MoveState::Copying && entry.recovery.is_none();
             if is_copying && !is_replicated(&map, &reports, PartitionId(entry.target)) {
                 described.waiting_for = format!("all replicas of partition {}", entry.target);
             }
@@ -161,9 +156,8 @@ fn check_data_partition(map: &ClusterMap, id: u32) -> Result<PartitionId, Server
 
 async fn plan(core: &Core, operation: Option<Operation>) -> Result<SlotMove, ServerError> {
     let operation = operation.ok_or_else(|| invalid("the request has no operation"))?;
-    core.read_map().await?;
+    check_version(core).await?;
     let map = core.map();
-    check_version(&map)?;
     let (source, target) = match &operation {
         Operation::Split(split) => (check_data_partition(&map, split.partition)?, None),
         Operation::Merge(merge) => (check_data_partition(&map, merge.partition)?, Some(merge.into)),

@@ -1,9 +1,9 @@
 //! Namespace RPCs. A namespace's record is in the meta partition, and its usage statistics are in the
 //! partition that holds its keys.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::StreamExt;
 use machine::command::{Body, NamespaceSettings};
 use machine::outcome::{Empty, RefusalKind};
 use machine::query::{NamespaceInfo, QueryKind, QueryResult};
@@ -59,46 +59,47 @@ fn existing_key_space(core: &Core, id: u32, name: &str) -> Option<KeySpace> {
     core.key_space(name).ok().filter(|space| space.id.0 == id)
 }
 
-/// Fills in the usage statistics. They stay zero if the namespace was deleted or its partition is
-/// unavailable.
-async fn with_stats(core: &Core, mut described: v1::Namespace) -> v1::Namespace {
-    let Some(space) = existing_key_space(core, described.id, &described.name) else {
-        return described;
-    };
-    match namespace_stats(core, &space).await {
-        Ok(info) => {
-            described.revision = info.revision;
-            described.compact_revision = info.compact_revision;
-            described.keys = info.keys;
-            described.live_bytes = info.live_bytes;
-            described.total_bytes = info.total_bytes;
-        }
-        Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::Restoring => {
-            described.restoring = true;
-        }
-        Err(error) => {
-            tracing::warn!(namespace = described.name, %error, "failed to read namespace statistics")
+/// Fills in the usage statistics of namespaces, or why they are unknown. They stay zero if one was deleted.
+async fn add_stats(core: &Core, namespaces: &mut [v1::Namespace]) {
+    let spaces = namespaces
+        .iter()
+        .filter_map(|described| existing_key_space(core, described.id, &described.name))
+        .collect();
+    let read = |space: KeySpace| async move { namespace_stats(core, &space).await };
+    let results = core.visit_key_spaces(spaces, read).await.into_iter();
+    let mut results: BTreeMap<u32, _> = results.map(|(space, result)| (space.id.0, result)).collect();
+    for described in namespaces {
+        match results.remove(&described.id) {
+            Some(Ok(info)) => {
+                described.revision = info.revision;
+                described.compact_revision = info.compact_revision;
+                described.keys = info.keys;
+                described.live_bytes = info.live_bytes;
+                described.total_bytes = info.total_bytes;
+            }
+            Some(Err(ServerError::Refused(refusal))) if refusal.kind() == RefusalKind::Restoring => {
+                described.restoring = true;
+            }
+            Some(Err(error)) if !core.is_key_space_deleted(described.id) => {
+                described.unavailable = error.to_string();
+            }
+            Some(Err(_)) | None => {}
         }
     }
-    described
 }
 
 /// Implements `Cluster.ListNamespaces`.
 pub(super) async fn list(core: &Core) -> Result<v1::ListNamespacesResponse, ServerError> {
     core.read_map().await?;
     let map = core.map();
-    let described: Vec<_> = map
+    let mut namespaces: Vec<_> = map
         .namespaces
         .iter()
         // The key spaces of services are listed by the service API.
         .filter(|namespace| service_of(&namespace.name).is_none())
         .map(|namespace| describe(namespace, &map))
         .collect();
-    let namespaces = futures::stream::iter(described)
-        .map(|described| with_stats(core, described))
-        .buffered(MAX_CONCURRENT_READS)
-        .collect()
-        .await;
+    add_stats(core, &mut namespaces).await;
     Ok(v1::ListNamespacesResponse { namespaces })
 }
 
@@ -154,8 +155,10 @@ pub(super) async fn put(
         id: put.id as u32,
         ..namespace
     };
+    let mut described = describe(&written, &core.map());
+    add_stats(core, std::slice::from_mut(&mut described)).await;
     Ok(v1::PutNamespaceResponse {
-        namespace: Some(with_stats(core, describe(&written, &core.map())).await),
+        namespace: Some(described),
     })
 }
 

@@ -317,6 +317,7 @@ mod tests {
             id: 1,
             generation: 1,
             replicas: replicas.collect(),
+            kept_voters: 0,
         };
         let ids = |ids: &[u64]| ids.iter().map(|id| ReplicaId(*id)).collect::<BTreeSet<_>>();
         let group = ObservedPartition {

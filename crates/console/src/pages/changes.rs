@@ -38,19 +38,20 @@ pub(super) fn routes() -> Router {
 }
 
 async fn all_page(context: Context) -> PageResult {
-    let plans = visible::list(&context, |namespace| list(&context, namespace, String::new()));
-    let (plans, denials) = tokio::join!(plans, guard::denials(&context, None));
-    let plans = plans?;
+    let (listing, denials) = tokio::join!(visible::plans(&context), guard::denials(&context, None));
+    let listing = listing?;
+    let plans = &listing.items;
     let count =
         |state: v1::ChangeState| format::number(plans.iter().filter(|plan| plan.state() == state).count());
     let body = html! {
+        div { (listing.notice()) }
         div .stats {
             (ui::stat("Running", count(v1::ChangeState::Running), "making progress"))
             (ui::stat("Blocked", count(v1::ChangeState::Blocked), "need an approval or a repair"))
             (ui::stat("Paused", count(v1::ChangeState::Paused), "start no further steps"))
             (ui::stat("Failed", count(v1::ChangeState::Failed), "among the recent plans"))
         }
-        (ui::card("Plans", plan_table(&context, &plans, true)))
+        (ui::card("Plans", plan_table(&context, plans, true)))
         (denials)
     };
     Ok(Page::new("Changes", body))

@@ -3,7 +3,9 @@
 mod grid;
 mod moves;
 mod node;
+mod survivability;
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use auth::{Resource, Verb};
@@ -14,7 +16,6 @@ use axum::routing::get;
 use maud::{Markup, html};
 use proto::v1;
 use tonic::Status;
-use types::limits::REPLICATION_FACTOR;
 
 use crate::action::{self, Action};
 use crate::context::Context;
@@ -77,12 +78,38 @@ const NODE_HEADINGS: [&str; 9] = [
     "",
 ];
 
+/// What the cluster survives. The rest of a page is useful without it.
+async fn load_survivability(context: &Context) -> Option<v1::Survivability> {
+    let status = context.api.cluster().status(v1::StatusRequest {}).await;
+    status.ok()?.into_inner().survivability
+}
+
+/// The nodes, grouped by zone if any has one.
+fn nodes_card(
+    context: &Context,
+    nodes: &[v1::Node],
+    survives: Option<&v1::Survivability>,
+    can_drain: bool,
+) -> Markup {
+    let zones: BTreeSet<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
+    let has_zones = zones.iter().any(|zone| !zone.is_empty());
+    let rows = html! {
+        @for zone in zones {
+            @if has_zones { (survivability::zone_row(zone, survives, NODE_HEADINGS.len())) }
+            @for node in nodes.iter().filter(|node| node.zone == zone) { (node_row(context, node, can_drain)) }
+        }
+    };
+    ui::card("Nodes", ui::table(&NODE_HEADINGS, rows))
+}
+
 async fn cluster(context: Context) -> PageResult {
-    let (mut nodes, partitions) = load(&context, Vec::new()).await?;
+    let (loaded, survives) = tokio::join!(load(&context, Vec::new()), load_survivability(&context));
+    let (mut nodes, partitions) = loaded?;
     nodes.retain(|node| node.state() != v1::NodeState::Removed);
     let can_drain = context.can(Verb::Write, Resource::Cluster, "", "").await;
     let body = html! {
-        (ui::card("Nodes", ui::table(&NODE_HEADINGS, html! { @for node in &nodes { (node_row(&context, node, can_drain)) } })))
+        @if let Some(survives) = &survives { (survivability::card(survives, &nodes)) }
+        (nodes_card(&context, &nodes, survives.as_ref(), can_drain))
         (ui::card("Partitions", grid::grid(&context, &nodes, &partitions)))
         (grid::moves_and_lag(&context, &nodes, &partitions))
     };
@@ -108,7 +135,7 @@ pub(crate) async fn without_quorum(context: &Context, cause: tonic::Status) -> P
         div .card.error-page {
             p { "This controller cannot reach a quorum, so it shows only its own view of the nodes and partitions." }
         }
-        (ui::card("Nodes", ui::table(&NODE_HEADINGS, html! { @for node in &nodes { (node_row(&context, node, false)) } })))
+        (nodes_card(&context, &nodes, None, false))
         (ui::card("Partitions", grid::grid(&context, &nodes, &partitions)))
     };
     Page::new("No quorum", body)
@@ -134,6 +161,7 @@ fn node_row(context: &Context, node: &v1::Node, can_drain: bool) -> Markup {
             td .wrap.node-name { a href=(Link::new(&["cluster", "nodes"]).join(node.id)) { strong { (node.name) } } }
             td {
                 (ui::badge(tone, health))
+                @if node.lost { " " (ui::badge(Tone::Bad, "lost")) }
                 @if tone == Tone::Bad { div .muted.wrap { (node.suspicion) } }
             }
             td { @if is_active { "active" } @else { (ui::badge(Tone::Busy, &node.state)) } }
@@ -231,20 +259,24 @@ async fn drain(context: Context, Path(id): Path<String>) -> PageResult<Response>
         .iter()
         .find(|node| node.id == id && node.state() != v1::NodeState::Removed);
     let node = node.ok_or_else(|| Status::not_found(format!("Node {id} is not a member of the cluster.")))?;
-    let others = nodes
-        .iter()
-        .filter(|other| other.id != id && other.state() == v1::NodeState::Active)
-        .count();
+    // Reading the setting needs a quorum, without which the drain fails with a better message.
+    let replication = context
+        .api
+        .cluster()
+        .get_replication(v1::GetReplicationRequest {})
+        .await;
+    let data_voters = replication.map_or(0, |replication| replication.get_ref().data_voters);
+    let warnings = survivability::drain_warnings(node, &nodes, data_voters as usize);
     let effect = html! {
         p {
             "Its " (format::count(node.leaders, "leader")) " and " (format::count(node.replicas, "replica"))
             " move to the other nodes, without downtime. To cancel the drain, run "
             code { "holdfast node undrain " (id) } "."
         }
-        @if others < REPLICATION_FACTOR {
+        @if !warnings.is_empty() {
             (ui::notice(Tone::Warn, html! {
-                "That leaves " (format::count(others, "active node")) ", too few to tolerate a failure. "
-                "When you replace a controller, add the new one first."
+                (warnings.join(" "))
+                " When you replace a controller, add the new one first."
             }))
         }
     };

@@ -66,7 +66,9 @@ fn ownership(application: &v1::Application) -> Markup {
 }
 
 async fn list_page(context: Context) -> PageResult {
-    let mut services = visible::services(&context).await?;
+    let listing = visible::services(&context).await?;
+    let notice = listing.notice();
+    let mut services = listing.items;
     services.retain(|view| view.spec.as_ref().is_some_and(|spec| spec.entities.is_some()));
     let (shown, pager) = ui::paginate(&context, "page", &services, PAGE_ITEMS);
     let rows = futures::future::join_all(shown.iter().map(|view| application_row(&context, view))).await;
@@ -82,6 +84,7 @@ async fn list_page(context: Context) -> PageResult {
     let hint =
         "An application is a service with an `[entities]` table. See `holdfast service example --entities`.";
     let body = html! {
+        div { (notice) }
         section .card {
             @if rows.is_empty() { (ui::empty("No entity applications", hint)) }
             @else { (ui::table(&headings, html! { @for row in &rows { (row) } })) (pager) }

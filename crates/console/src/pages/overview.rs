@@ -11,7 +11,7 @@ use proto::v1;
 use tonic::{Code, Status};
 
 use self::attention::{Item, LastSnapshot};
-use super::visible;
+use super::visible::{self, Listing};
 use crate::context::Context;
 use crate::format;
 use crate::link::{Link, ROOT};
@@ -47,7 +47,7 @@ async fn overview(context: Context) -> PageResult {
         if_permitted(&context, Resource::Snapshots, last_snapshot(&context)),
         if_permitted(&context, Resource::Hosts, hosts),
         services(&context),
-        plans(&context),
+        visible::plans(&context),
     );
     let status = status?.into_inner();
     let services = Some(services);
@@ -56,7 +56,7 @@ async fn overview(context: Context) -> PageResult {
     items.extend(check("the services", &services, |(_, items)| items.clone()));
     items.extend(check("the hosts", &hosts, |hosts| attention::hosts(hosts)));
     items.extend(check("the changes", &Some(plans), |plans| {
-        attention::plans(plans)
+        attention::plans(&plans.items)
     }));
     items.extend(check("the snapshots", &snapshot, |last| {
         attention::snapshot(last, now_ms)
@@ -69,8 +69,8 @@ async fn overview(context: Context) -> PageResult {
             (share("Nodes", status.nodes_reachable as usize, status.nodes as usize, "reachable", "cluster"))
             (share("Partitions", status.partitions_with_leader as usize, status.partitions as usize, "with a leader", "cluster"))
             @if let Some(Ok((services, _))) = &services {
-                @let ready = services.iter().filter(|view| visible::health(view).0 == Tone::Good);
-                (share("Services", ready.count(), services.len(), "ready", "services"))
+                @let ready = services.items.iter().filter(|view| visible::health(view).0 == Tone::Good);
+                (share("Services", ready.count(), services.items.len() + services.unavailable.len(), "ready", "services"))
             }
             @if let Some(Ok(hosts)) = &hosts {
                 (share("Hosts", hosts.iter().filter(|host| host.controllers > 0).count(), hosts.len(), "connected", "hosts"))
@@ -112,9 +112,12 @@ fn check<T>(what: &str, part: &Part<T>, rules: impl FnOnce(&T) -> Vec<Item>) -> 
 }
 
 /// The visible services, and those that need attention.
-async fn services(context: &Context) -> Result<(Vec<v1::ServiceView>, Vec<Item>), Status> {
+async fn services(context: &Context) -> Result<(Listing<v1::ServiceView>, Vec<Item>), Status> {
     let services = visible::services(context).await?;
-    let suspects = services.iter().filter(|view| attention::may_lack_primary(view));
+    let suspects = services
+        .items
+        .iter()
+        .filter(|view| attention::may_lack_primary(view));
     let lookups = suspects.take(MAX_TOPOLOGIES).map(|view| async move {
         let request = v1::ServiceRequest {
             namespace: view.namespace.clone(),
@@ -126,23 +129,9 @@ async fn services(context: &Context) -> Result<(Vec<v1::ServiceView>, Vec<Item>)
     });
     let lookups: Vec<_> = lookups.collect();
     let shards = futures::future::join_all(lookups).await.into_iter().flatten();
-    let items = attention::services(&services, shards.collect());
+    let mut items = attention::services(&services.items, shards.collect());
+    items.extend(attention::unavailable(&services.unavailable));
     Ok((services, items))
-}
-
-async fn plans(context: &Context) -> Result<Vec<v1::ChangePlan>, Status> {
-    let list_in = |namespace| {
-        let mut client = context.api.changes();
-        let name = String::new();
-        async move {
-            Ok(client
-                .list(v1::ServiceRequest { namespace, name })
-                .await?
-                .into_inner()
-                .plans)
-        }
-    };
-    visible::list(context, list_in).await
 }
 
 /// Finds the latest set. The job records usually name it, which spares the repository a listing at each refresh.

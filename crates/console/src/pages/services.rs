@@ -58,7 +58,8 @@ pub(super) fn routes() -> Router {
 }
 
 async fn list(context: Context) -> PageResult {
-    let all = visible::services(&context).await?;
+    let listing = visible::services(&context).await?;
+    let all = &listing.items;
     let namespace = context.param("namespace");
     let text = context.param("q").trim();
     let mut namespaces: Vec<&str> = all.iter().map(|view| view.namespace.as_str()).collect();
@@ -83,8 +84,9 @@ async fn list(context: Context) -> PageResult {
         "Reason",
     ];
     let body = html! {
+        div { (listing.notice()) }
         section .card {
-            @if all.is_empty() {
+            @if all.is_empty() && listing.unavailable.is_empty() {
                 (ui::empty("No services", "There is none in a namespace that you may list. Write a file with \
                     `holdfast service example > web.toml`, and deploy it with `holdfast service apply web.toml`."))
             } @else {

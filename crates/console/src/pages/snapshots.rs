@@ -134,7 +134,7 @@ fn job_table(context: &Context, mut jobs: Vec<v1::SnapshotJob>) -> Markup {
                 td { (ui::time(context, job.created_ms)) }
                 td .number { (elapsed(job, context.now_ms())) }
                 td .number { (format::size(job.bytes_sent)) }
-                td .number { (set_link(job.set)) }
+                td .number { (set_link(job.set.max(job.partial_set))) }
             }
         }
     };

@@ -3,15 +3,19 @@
 
 use auth::{Resource, Verb};
 use futures::{StreamExt, TryStreamExt};
-use proto::v1;
-use tonic::Status;
+use maud::{Markup, html};
+use proto::{metadata, v1};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 
 use crate::context::{Context, Visitor};
 use crate::format;
-use crate::ui::Tone;
+use crate::ui::{self, Tone};
 
 /// Number of namespaces that are listed concurrently.
 const CONCURRENCY: usize = 16;
+/// Maximum number of unavailable services that a notice names.
+const MAX_NAMED_UNAVAILABLE: usize = 10;
 /// In a status message, the first colon after one of these phrases introduces a program's output.
 const OUTPUT_MARKERS: [&str; 9] = [
     "last log line",
@@ -40,28 +44,87 @@ pub(super) async fn namespaces(context: &Context, resource: Resource) -> Result<
     Ok((!response.allowed).then_some(response.namespaces))
 }
 
+/// What was found in the services that could be read, and the others.
+pub(super) struct Listing<T> {
+    pub(super) items: Vec<T>,
+    pub(super) unavailable: Vec<v1::UnavailableService>,
+}
+
+impl<T> Listing<T> {
+    /// Says which services are missing from the page, and why.
+    pub(super) fn notice(&self) -> Markup {
+        let unavailable = &self.unavailable;
+        let text = html! {
+            strong { "The state of " (format::count(unavailable.len(), "service")) " is unknown." }
+            @for service in unavailable.iter().take(MAX_NAMED_UNAVAILABLE) {
+                div .wrap { (service.namespace) "/" (service.name) ": " (ui::prose(&service.reason)) }
+            }
+            @if unavailable.len() > MAX_NAMED_UNAVAILABLE { div { "…" } }
+        };
+        html! { @if !unavailable.is_empty() { (ui::notice(Tone::Warn, text)) } }
+    }
+}
+
+/// A request for a listing that names unavailable services instead of failing.
+fn allowing_partial<M>(message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    let value = MetadataValue::from_static("true");
+    request.metadata_mut().insert(metadata::ALLOW_PARTIAL, value);
+    request
+}
+
 /// Concatenates the results of `list_in` for each namespace whose services the visitor may read. If that is all of
 /// them, it is called once, with an empty name.
-pub(super) async fn list<T, F>(context: &Context, list_in: impl Fn(String) -> F) -> Result<Vec<T>, Status>
+async fn list<T, F>(context: &Context, list_in: impl Fn(String) -> F) -> Result<Listing<T>, Status>
 where
-    F: Future<Output = Result<Vec<T>, Status>>,
+    F: Future<Output = Result<Listing<T>, Status>>,
 {
     let namespaces = namespaces(context, Resource::Services).await?;
     let calls = namespaces.unwrap_or_else(|| vec![String::new()]).into_iter();
     let calls: Vec<F> = calls.map(list_in).collect();
-    futures::stream::iter(calls)
+    let parts: Vec<_> = futures::stream::iter(calls)
         .buffered(CONCURRENCY)
-        .try_concat()
-        .await
+        .try_collect()
+        .await?;
+    let mut all = Listing {
+        items: Vec::new(),
+        unavailable: Vec::new(),
+    };
+    for part in parts {
+        all.items.extend(part.items);
+        all.unavailable.extend(part.unavailable);
+    }
+    Ok(all)
 }
 
 /// The services that the visitor may list, sorted by namespace and name, as `Services.List` describes them.
-pub(super) async fn services(context: &Context) -> Result<Vec<v1::ServiceView>, Status> {
+pub(super) async fn services(context: &Context) -> Result<Listing<v1::ServiceView>, Status> {
     list(context, |namespace| {
         let mut client = context.api.services();
         async move {
-            let response = client.list(v1::ListServicesRequest { namespace }).await?;
-            Ok(response.into_inner().services)
+            let request = allowing_partial(v1::ListServicesRequest { namespace });
+            let response = client.list(request).await?.into_inner();
+            Ok(Listing {
+                items: response.services,
+                unavailable: response.unavailable,
+            })
+        }
+    })
+    .await
+}
+
+/// The plans of those services.
+pub(super) async fn plans(context: &Context) -> Result<Listing<v1::ChangePlan>, Status> {
+    list(context, |namespace| {
+        let mut client = context.api.changes();
+        async move {
+            let name = String::new();
+            let request = allowing_partial(v1::ServiceRequest { namespace, name });
+            let response = client.list(request).await?.into_inner();
+            Ok(Listing {
+                items: response.plans,
+                unavailable: response.unavailable,
+            })
         }
     })
     .await

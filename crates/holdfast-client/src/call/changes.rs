@@ -32,6 +32,15 @@ impl Client {
         Ok(read!(self, "Changes.List", list, message)?.plans)
     }
 
+    /// Like [`Client::changes`], but a listing of several services names those that are unavailable instead of failing.
+    pub async fn available_changes(
+        &self,
+        service: Option<&ServiceName>,
+    ) -> Result<v1::ListChangesResponse, Error> {
+        let message = service.map(ServiceName::to_request).unwrap_or_default();
+        list_available!(self, "Changes.List", message)
+    }
+
     /// Returns a plan with its steps. `None` selects the newest open plan, or the newest if none is open.
     /// Read-only.
     ///

@@ -76,6 +76,14 @@ impl Client {
         Ok(response.services)
     }
 
+    /// Like [`Client::services`], but lists the services of an unavailable partition in `unavailable` instead of failing.
+    pub async fn available_services(&self, namespace: &str) -> Result<v1::ListServicesResponse, Error> {
+        let message = v1::ListServicesRequest {
+            namespace: namespace.to_owned(),
+        };
+        list_available!(self, "Services.List", message)
+    }
+
     /// Streams the current state of a service, then each newer state. The stream reconnects automatically and
     /// never returns to an older revision of the same service. Read-only.
     pub async fn watch_service(&self, service: &ServiceName) -> Result<ServiceStream, Error> {

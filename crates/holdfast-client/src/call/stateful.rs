@@ -46,6 +46,16 @@ impl Client {
         Ok(read!(self, "Volumes.List", list, message)?.volumes)
     }
 
+    /// Like [`Client::volumes`], but a listing of several services names those that are unavailable instead of failing.
+    pub async fn available_volumes(
+        &self,
+        service: Option<&ServiceName>,
+    ) -> Result<v1::ListVolumesResponse, Error> {
+        type Stub = VolumesClient<PinnedChannel>;
+        let message = service.map(ServiceName::to_request).unwrap_or_default();
+        list_available!(self, "Volumes.List", message)
+    }
+
     /// Replaces an instance by one that uses a retained volume, on that volume's host. `None` selects the
     /// instance with the volume's ordinal. The response's `id` is the new instance, and the replaced
     /// instance's volume is retained. Deduplicated.

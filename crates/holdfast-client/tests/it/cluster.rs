@@ -192,6 +192,9 @@ impl Cluster for Fake {
         add_replica(v1::AddReplicaRequest) -> v1::AddReplicaResponse;
         promote_replica(v1::ReplicaRequest) -> v1::ReplicaResponse;
         remove_replica(v1::ReplicaRequest) -> v1::ReplicaResponse;
+        get_replication(v1::GetReplicationRequest) -> v1::Replication;
+        set_replication(v1::SetReplicationRequest) -> v1::Replication;
+        remove_destroyed_node(v1::NodeRequest) -> v1::NodeResponse;
         undrain_node(v1::NodeRequest) -> v1::NodeResponse;
         remove_node(v1::NodeRequest) -> v1::NodeResponse;
         list_namespaces(v1::ListNamespacesRequest) -> v1::ListNamespacesResponse;

@@ -67,6 +67,13 @@ impl Snapshots for Fake {
         Ok(self.next_job())
     }
 
+    async fn recover_partition(
+        &self,
+        _: Request<v1::RecoverPartitionRequest>,
+    ) -> Result<Response<v1::PartitionRecovery>, Status> {
+        Err(Status::unimplemented("not used"))
+    }
+
     async fn import_namespace(
         &self,
         _: Request<v1::ImportNamespaceRequest>,

@@ -2,11 +2,11 @@
 
 pub mod render;
 
-use super::Session;
 use super::service::change::Force;
 use super::service::display::missing;
 use super::service::show::with_service_hint;
 use super::service::warnings;
+use super::{Session, unavailable};
 use crate::failure::{Failure, Result};
 use crate::output::print;
 use crate::progress::plan::{self, Reporter};
@@ -147,11 +147,6 @@ pub struct Target {
 }
 
 #[derive(Serialize)]
-struct List {
-    plans: Vec<v1::ChangePlan>,
-}
-
-#[derive(Serialize)]
 struct Done<'a> {
     namespace: &'a str,
     name: &'a str,
@@ -200,12 +195,13 @@ pub async fn run(session: Session, args: Args) -> Result {
         Command::Show { target, mermaid } => return show(session, &target.get(session).await?, *mermaid),
         Command::List { service, namespace } => {
             let all = namespace.as_deref().map(|name| ServiceName::new(name, ""));
-            let plans = session
-                .call(cluster.changes(service.as_ref().or(all.as_ref())))
-                .await;
-            let plans = plans.map_err(|error| missing(error, "list them with: holdfast service list"))?;
-            let text = render::list(&session.output, &plans);
-            return session.output.show(&List { plans }, |_| text);
+            let list = cluster.available_changes(service.as_ref().or(all.as_ref()));
+            let list = session.call(list).await;
+            let list = list.map_err(|error| missing(error, "list them with: holdfast service list"))?;
+            unavailable::warn("the plans", &list.unavailable);
+            return session
+                .output
+                .show(&list, |output| render::list(output, &list.plans));
         }
         Command::Watch(target) => {
             let hint = format!("the plan continues; see: holdfast change show {}", target.service);

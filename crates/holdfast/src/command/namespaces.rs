@@ -7,11 +7,12 @@ use super::Session;
 use super::partitions::slots;
 use crate::args::{bytes, duration};
 use crate::failure::{Failure, Result};
-use crate::output::{Output, cell, size, time};
+use crate::output::{Output, Severity, Text, cell, json, size, time};
 use clap::Subcommand;
 use holdfast_client::v1::move_slots_request::Operation;
 use holdfast_client::{NewNamespace, PartitionId, v1};
 use serde::Serialize;
+use serde_json::Value;
 use std::time::Duration;
 
 #[derive(clap::Args, Debug)]
@@ -108,19 +109,35 @@ pub struct Settings {
 
 #[derive(Serialize)]
 struct List {
-    namespaces: Vec<v1::Namespace>,
+    namespaces: Vec<Value>,
+}
+
+/// A namespace in JSON. The usage of an unavailable one is null.
+pub(super) fn to_json(namespace: &v1::Namespace) -> Value {
+    let mut value = json(namespace);
+    if !namespace.unavailable.is_empty() {
+        for key in [
+            "keys",
+            "revision",
+            "compact_revision",
+            "live_bytes",
+            "total_bytes",
+        ] {
+            value[key] = Value::Null;
+        }
+    }
+    value
 }
 
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
     match args.command.unwrap_or(Namespaces::List) {
         Namespaces::List => {
+            let namespaces = session.call(session.cluster.namespaces()).await?;
             let list = List {
-                namespaces: session.call(session.cluster.namespaces()).await?,
+                namespaces: namespaces.iter().map(to_json).collect(),
             };
-            session
-                .output
-                .show(&list, |output| table(output, &list.namespaces))
+            session.output.show(&list, |output| table(output, &namespaces))
         }
         Namespaces::Create { name, settings } => {
             let mut new = settings.apply_to(NewNamespace::named(name));
@@ -172,24 +189,34 @@ impl Settings {
 async fn put(session: &Session, new: NewNamespace, what: &str) -> Result {
     let done = session.call(session.cluster.put_namespace(new)).await?;
     let text = format!("namespace {} {what} in partition {}", done.name, done.partition);
-    session.output.done(&done, text)
+    session.output.done(&to_json(&done), text)
 }
 
 fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
+    let has_reasons = namespaces
+        .iter()
+        .any(|namespace| !namespace.unavailable.is_empty());
     let rows = namespaces.iter().map(|namespace| {
-        vec![
+        let usage = |known: Text| {
+            if namespace.unavailable.is_empty() {
+                known
+            } else {
+                Text::styled("unknown", Severity::Warn)
+            }
+        };
+        let mut row = vec![
             cell(namespace.id),
             cell(&namespace.name),
             cell(namespace.partition),
-            cell(namespace.keys),
+            usage(cell(namespace.keys)),
             if namespace.restoring {
                 cell("restoring")
             } else {
-                cell(namespace.revision)
+                usage(cell(namespace.revision))
             },
-            cell(namespace.compact_revision),
-            cell(size(namespace.live_bytes)),
-            cell(size(namespace.total_bytes)),
+            usage(cell(namespace.compact_revision)),
+            usage(cell(size(namespace.live_bytes))),
+            usage(cell(size(namespace.total_bytes))),
             cell(if namespace.quota_bytes == 0 {
                 "default".to_owned()
             } else {
@@ -200,9 +227,11 @@ fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
             } else {
                 time(namespace.retain_ms)
             }),
-        ]
+        ];
+        row.extend(has_reasons.then(|| cell(&namespace.unavailable)));
+        row
     });
-    let header = [
+    let mut header = vec![
         "ID",
         "NAME",
         "PARTITION",
@@ -214,6 +243,7 @@ fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
         "QUOTA",
         "RETAIN",
     ];
+    header.extend(has_reasons.then_some("REASON"));
     output.table(&header, rows.collect())
 }
 

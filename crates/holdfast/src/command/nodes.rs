@@ -63,10 +63,17 @@ Examples:
     #[command(after_help = "\
 Examples:
   holdfast node drain 3
-  holdfast node remove 3               then stop its process and wipe its data")]
+  holdfast node remove 3               then stop its process and wipe its data
+  holdfast node remove 3 --destroyed   its disk is gone for good")]
     Remove {
         /// Node name or ID
         node: String,
+        /// Remove it although it holds replicas, because its data is gone for good; it can never return
+        #[arg(long)]
+        destroyed: bool,
+        /// Do not ask for confirmation
+        #[arg(long, requires = "destroyed")]
+        yes: bool,
     },
 }
 
@@ -106,14 +113,19 @@ pub async fn run(session: Session, args: Args) -> Result {
                 .output
                 .done(&done, format!("node {node} accepts replicas and leaders again"))
         }
-        Nodes::Remove { node } => {
+        Nodes::Remove {
+            node,
+            destroyed: true,
+            yes,
+        } => remove_destroyed(&session, &node, yes).await,
+        Nodes::Remove { node, .. } => {
             let node = find(&session, &node).await?;
             let removed = session.call(session.cluster.remove_node(node)).await;
             let map_revision = removed.map_err(|error| {
                 let refused = error.kind == holdfast_client::ErrorKind::Refused;
                 let failure = Failure::from(error);
                 if refused {
-                    failure.with_hint(format!("drain it first: holdfast node drain {node}"))
+                    failure.with_hint(format!("drain it first: holdfast node drain {node}; if its data is gone for good, add --destroyed"))
                 } else {
                     failure
                 }
@@ -129,6 +141,22 @@ pub async fn run(session: Session, args: Args) -> Result {
             )
         }
     }
+}
+
+async fn remove_destroyed(session: &Session, query: &str, yes: bool) -> Result {
+    let node = find(session, query).await?;
+    if !yes {
+        let warning =
+            format!("node {query} can never return, even if it has the only copy of acknowledged writes");
+        super::confirm::confirm(&warning, query)?;
+    }
+    let done = Done {
+        node: node.0,
+        state: "removed",
+        map_revision: session.call(session.cluster.remove_destroyed_node(node)).await?,
+    };
+    let text = format!("node {node} removed; `holdfast status` shows whether a partition needs a recovery");
+    session.output.done(&done, text)
 }
 
 /// Finds a node by ID, or else by name.
@@ -160,6 +188,7 @@ fn table(output: &Output, nodes: &[v1::Node]) -> String {
     let header = [
         "ID",
         "NAME",
+        "ZONE",
         "STATE",
         "LIVENESS",
         "LAST SEEN",
@@ -186,6 +215,9 @@ fn row(node: &v1::Node) -> Vec<Text> {
         _ => Severity::Plain,
     };
     let mut notes = Vec::new();
+    if node.lost {
+        notes.push("lost".to_owned());
+    }
     if node.starting {
         notes.push("starting".to_owned());
     }
@@ -198,6 +230,7 @@ fn row(node: &v1::Node) -> Vec<Text> {
     vec![
         cell(node.id),
         cell(&node.name),
+        cell(if node.zone.is_empty() { "-" } else { &node.zone }),
         Text::styled(&node.state, state),
         Text::styled(
             if node.detector() == v1::Liveness::Silent {
@@ -263,6 +296,20 @@ async fn drain(session: &Session, node: NodeId, detach: bool) -> Result {
             "warning: that leaves {}, too few to tolerate a failure; when you replace a controller, add the new one first",
             crate::output::count(others, "active node")
         );
+    }
+    if let Some(drained) = nodes
+        .iter()
+        .find(|known| known.id == node.0 && !known.zone.is_empty())
+    {
+        let mut active = nodes
+            .iter()
+            .filter(|other| other.state() == v1::NodeState::Active);
+        if !active.any(|other| other.id != node.0 && other.zone == drained.zone) {
+            eprintln!(
+                "warning: that leaves no node in zone {}, so its voters move to other zones",
+                drained.zone
+            );
+        }
     }
     let stream = session.call(session.cluster.drain_node(node)).await?;
     let message = if detach {

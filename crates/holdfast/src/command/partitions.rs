@@ -1,6 +1,9 @@
-//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, split, merge, auto, check.
+//! `holdfast partition`: list, show, transfer, balance, freeze, thaw, replicas, move, split, merge, auto, check,
+//! replication, recover.
 
 mod auto;
+mod recover;
+mod replication;
 pub mod slots;
 mod table;
 
@@ -79,11 +82,17 @@ Examples:
 Examples:
   holdfast partition thaw")]
     Thaw,
+    /// Show or set the number of voters, and when the replicas of a silent node are replaced
+    Replication(replication::Args),
+    /// Replace a partition that has lost its quorum for good, while the others keep serving
+    Recover(recover::Args),
     /// Add a replica on a node
     #[command(after_help = "\
 Examples:
   holdfast partition add-replica 5 --node 4
-  holdfast partition add-replica 5 --node 4 --learner")]
+  holdfast partition add-replica 5 --node 4 --learner
+
+The partition keeps an added voter. To give all partitions five: holdfast partition replication --voters 5")]
     AddReplica {
         /// Partition ID
         partition: PartitionId,
@@ -248,24 +257,15 @@ pub async fn run(session: Session, args: Args) -> Result {
         }
         Partitions::Balance { dry_run } => balance(&session, dry_run).await,
         Partitions::Auto { setting } => auto::run(&session, setting).await,
+        Partitions::Replication(args) => replication::run(&session, args).await,
+        Partitions::Recover(args) => recover::run(&session, args).await,
         Partitions::Freeze => freeze(&session, true).await,
         Partitions::Thaw => freeze(&session, false).await,
         Partitions::AddReplica {
             partition,
             node,
             learner,
-        } => {
-            let node = find(&session, &node).await?;
-            let added = session
-                .call(session.cluster.add_replica(partition, node, !learner))
-                .await?;
-            let role = if learner { "learner" } else { "voter" };
-            let text = format!(
-                "partition {partition}: adding replica {} on node {node} as a {role}",
-                added.replica
-            );
-            session.output.done(&added, text)
-        }
+        } => add_replica(&session, partition, find(&session, &node).await?, learner).await,
         Partitions::Promote { partition, replica } => {
             let generation = session
                 .call(session.cluster.promote_replica(partition, replica))
@@ -346,6 +346,18 @@ async fn show(session: &Session, partition: PartitionId) -> Result {
     session
         .output
         .show(&found, |output| table::partition(output, &found))
+}
+
+async fn add_replica(session: &Session, partition: PartitionId, node: NodeId, learner: bool) -> Result {
+    let added = session
+        .call(session.cluster.add_replica(partition, node, !learner))
+        .await?;
+    let role = if learner { "learner" } else { "voter" };
+    let text = format!(
+        "partition {partition}: adding replica {} on node {node} as a {role}",
+        added.replica
+    );
+    session.output.done(&added, text)
 }
 
 async fn transfer(session: &Session, partition: PartitionId, to: NodeId) -> Result {

@@ -3,6 +3,7 @@
 
 pub mod import;
 pub mod namespace;
+mod replayed;
 
 use super::snapshot::Set;
 use crate::args::{point_in_time, timestamp};
@@ -256,7 +257,13 @@ pub async fn run(args: &Args, output: &Output) -> Result {
     )
     .await
     .map_err(failure)?;
-    let from = source.contents();
+    let mut from = source.contents();
+    if from.restored_to_ms.is_some() {
+        from.namespaces = replayed::namespaces(&source, &env).await.unwrap_or_else(|error| {
+            eprintln!("warning: cannot list the namespaces at that time: {error}");
+            Vec::new()
+        });
+    }
     for reason in &from.passed_over {
         eprintln!("skipped: {reason}");
     }
@@ -313,13 +320,13 @@ fn table(output: &Output, from: &SetContents, now_ms: u64) -> String {
         rows.push(vec![cell("label"), cell(format!("{name}={value}"))]);
     }
     for keys in &from.namespaces {
-        let text = format!("{} at revision {}", keys.namespace, keys.revision);
-        let suffix = if from.restored_to_ms.is_some() {
-            " in the set"
-        } else {
-            ""
+        let name = &keys.namespace;
+        let text = match (keys.revision, from.restored_to_ms) {
+            (0, _) => format!("{name}, created after the set"),
+            (revision, Some(_)) => format!("{name} at revision {revision} in the set"),
+            (revision, None) => format!("{name} at revision {revision}"),
         };
-        rows.push(vec![cell("namespace"), cell(text + suffix)]);
+        rows.push(vec![cell("namespace"), cell(text)]);
     }
     output.table(&[&format!("SET {}", from.set), ""], rows)
 }

@@ -25,7 +25,8 @@ Examples:
   holdfast snapshot verify --set latest      read a set back and verify its checksums
   holdfast snapshot schedule --interval 1h --keep 24
 
-A snapshot job takes one snapshot per partition; together they form a set. A set is named by its ID or `latest`.")]
+A snapshot job takes one snapshot per partition; together they form a set. A set is named by its ID or `latest`.
+A set that lacks a partition without a quorum is partial, and is never `latest`.")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Snapshot,

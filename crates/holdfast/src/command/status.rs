@@ -47,6 +47,63 @@ fn share(part: u32, total: u32) -> Text {
     Text::styled(format!("{part} of {total}"), severity)
 }
 
+fn node_list(nodes: &[u64]) -> String {
+    let ids: Vec<String> = nodes.iter().map(u64::to_string).collect();
+    format!(
+        "{} {}",
+        if ids.len() == 1 { "node" } else { "nodes" },
+        ids.join(", ")
+    )
+}
+
+fn survivability_rows(survivability: &v1::Survivability) -> Vec<Vec<Text>> {
+    let nodes = match survivability.node_failures {
+        0 => "no further failure".to_owned(),
+        1 => "the loss of any 1 node".to_owned(),
+        count => format!("the loss of any {count} nodes"),
+    };
+    let zones = if survivability.zone_failure {
+        ", or of any zone"
+    } else {
+        ""
+    };
+    let severity = if survivability.node_failures > 0 {
+        Severity::Good
+    } else {
+        Severity::Warn
+    };
+    let summary = format!(
+        "{nodes}{zones} (limited by partition {})",
+        survivability.limiting_partition
+    );
+    let mut rows = vec![vec![cell("survives"), Text::styled(summary, severity)]];
+    if !survivability.critical_nodes.is_empty() {
+        rows.push(vec![
+            cell("cannot lose"),
+            cell(node_list(&survivability.critical_nodes)),
+        ]);
+    }
+    let is_labelled = survivability.zones.iter().all(|zone| !zone.name.is_empty());
+    for zone in &survivability.zones {
+        let nodes = node_list(&zone.nodes);
+        let row = match zone.name.as_str() {
+            "" if survivability.zones.len() == 1 => continue,
+            "" => vec![cell("no zone"), cell(nodes)],
+            name if !is_labelled => vec![cell(format!("zone {name}")), cell(nodes)],
+            name if zone.may_fail => vec![cell(format!("zone {name}")), cell(format!("{nodes}; may fail"))],
+            name => vec![
+                cell(format!("zone {name}")),
+                Text::styled(format!("{nodes}; cannot be lost"), Severity::Warn),
+            ],
+        };
+        rows.push(row);
+    }
+    if !survivability.remedy.is_empty() {
+        rows.push(vec![cell("remedy"), cell(&survivability.remedy)]);
+    }
+    rows
+}
+
 fn table(output: &Output, status: &v1::StatusResponse) -> String {
     let under = status.partitions_under_replicated;
     let mut rows = vec![
@@ -92,6 +149,9 @@ fn table(output: &Output, status: &v1::StatusResponse) -> String {
         ],
         vec![cell("map revision"), cell(status.map_revision)],
     ];
+    if let Some(survivability) = &status.survivability {
+        rows.extend(survivability_rows(survivability));
+    }
     if status.certificate_expires_wall_ms != 0 {
         let expiry = date(status.certificate_expires_wall_ms);
         rows.push(vec![

@@ -1,11 +1,11 @@
 //! `holdfast volume`: list, attach, delete.
 
-use super::Session;
 use super::confirm::confirm;
 use super::service::display::missing;
 use super::service::names::InstanceRef;
 use super::service::show::with_service_hint;
 use super::service::table::number_or;
+use super::{Session, unavailable};
 use crate::failure::Result;
 use crate::output::{Output, Severity, Text, cell, date, size};
 use clap::Subcommand;
@@ -75,11 +75,6 @@ pub struct Target {
 }
 
 #[derive(Serialize)]
-struct List {
-    volumes: Vec<v1::Volume>,
-}
-
-#[derive(Serialize)]
 struct Done<'a> {
     volume: &'a str,
     done: &'static str,
@@ -93,10 +88,11 @@ struct Done<'a> {
 pub async fn run(session: Session, args: Args) -> Result {
     match args.command.unwrap_or(Command::List { service: None }) {
         Command::List { service } => {
-            let volumes = session.call(session.cluster.volumes(service.as_ref())).await;
-            let list = List {
-                volumes: volumes.map_err(|error| missing(error, "list them with: holdfast service list"))?,
-            };
+            let list = session
+                .call(session.cluster.available_volumes(service.as_ref()))
+                .await;
+            let list = list.map_err(|error| missing(error, "list them with: holdfast service list"))?;
+            unavailable::warn("the volumes", &list.unavailable);
             session.output.show(&list, |output| table(output, &list.volumes))
         }
         Command::Attach { target, instance } => attach(&session, &target, instance).await,

@@ -25,6 +25,7 @@ mod hosts;
 mod moves;
 mod namespaces;
 mod nodes;
+mod recovery;
 mod replicas;
 mod sites;
 mod snapshots;
@@ -79,6 +80,13 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::UpdateAuth(update) => edit.update_auth(update),
         Change::Audit(batch) => edit.audit(batch),
         Change::Moves(command) => edit.moves(command),
+        Change::SetZone(request) => edit.edit_node(request.node, |node| node.zone.clone_from(&request.zone)),
+        Change::SetPresence(request) => {
+            edit.edit_node(request.node, |node| node.set_presence(request.presence()))
+        }
+        Change::SetReplication(request) => edit.set_replication(*request),
+        Change::ChangeReplicas(request) => edit.change_replicas(request),
+        Change::RemoveDestroyedNode(request) => edit.remove_destroyed_node(request),
         Change::PutSite(site) => edit.put_site(site),
         Change::SetSiteDraining(request) => edit.set_site_draining(request),
         Change::RemoveSite(request) => edit.remove_named(Kind::Site, "site", &request.name),
@@ -129,6 +137,7 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         ancestors: Vec::new(),
         moves: None,
         auto_partitioning: false,
+        replication: None,
     })
 }
 
@@ -245,6 +254,7 @@ impl Edit<'_, '_> {
                     id,
                     generation: 1,
                     replicas,
+                    kept_voters: 0,
                 },
             )?;
         }

@@ -163,7 +163,7 @@ fn unknown_formats_and_commands_fail_the_batch() {
         body: None,
         ..command(SPACE, Body::Tick(Tick {}))
     };
-    let meta = Body::Meta(crate::record::meta::MetaCommand { change: None });
+    let meta = Body::Meta(Box::new(crate::record::meta::MetaCommand { change: None }));
     let batches = [
         Batch {
             format: BATCH_FORMAT + 1,

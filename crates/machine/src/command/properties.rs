@@ -3,7 +3,8 @@
 use types::ClusterVersion;
 use types::epoch::{
     ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, COVERED_LEASES_SINCE,
-    NAMESPACE_DELETE_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE, SLOT_MOVES_SINCE,
+    NAMESPACE_DELETE_SINCE, PARTITION_RECOVERY_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
+    SLOT_MOVES_SINCE, ZONES_SINCE,
 };
 
 use super::{Body, Command, Operation, RestoreStep, TransferStep, TxnRequest};
@@ -93,7 +94,18 @@ fn min_cluster_version(body: &Body) -> ClusterVersion {
                 | Change::PutGuardPolicy(_)
                 | Change::DeleteGuardPolicy(_),
             ) => SITES_SINCE,
-            Some(Change::Moves(_)) => SLOT_MOVES_SINCE,
+            Some(Change::Moves(moves)) => match moves.change {
+                Some(MoveChange::Recover(_)) => PARTITION_RECOVERY_SINCE,
+                _ => SLOT_MOVES_SINCE,
+            },
+            Some(Change::AdmitNode(node)) if !node.zone.is_empty() => ZONES_SINCE,
+            Some(
+                Change::SetZone(_)
+                | Change::SetPresence(_)
+                | Change::SetReplication(_)
+                | Change::ChangeReplicas(_),
+            ) => ZONES_SINCE,
+            Some(Change::RemoveDestroyedNode(_)) => PARTITION_RECOVERY_SINCE,
             _ => CLUSTER_VERSION_OLDEST,
         },
         Body::Transfer(_) => SLOT_MOVES_SINCE,

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use types::epoch::PARTITION_RECOVERY_SINCE;
+
 use super::Violations;
 use crate::record::meta::{self, NodeState};
 use crate::view::{View, ViewError};
@@ -16,12 +18,10 @@ pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), 
         });
         return Ok(());
     };
-    let present: BTreeSet<u64> = map
-        .nodes
-        .iter()
-        .filter(|node| node.state() != NodeState::Removed)
-        .map(|node| node.id)
-        .collect();
+    // A destroyed node is removed before its replicas are.
+    let may_hold =
+        |node: &&meta::Node| node.state() != NodeState::Removed || map.version() >= PARTITION_RECOVERY_SINCE;
+    let present: BTreeSet<u64> = map.nodes.iter().filter(may_hold).map(|node| node.id).collect();
     for node in &map.nodes {
         violations.require(node.id < cluster.next_node, || {
             format!("node {} is past its allocator", node.id)

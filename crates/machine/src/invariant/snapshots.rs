@@ -8,7 +8,7 @@ use types::limits;
 use super::Violations;
 use crate::record::meta;
 use crate::record::snapshot::{
-    self as records, Job, JobState, Part, PartState, SnapshotCounters, Snapshots, Task,
+    self as records, FailureCause, Job, JobState, Part, PartState, SnapshotCounters, Snapshots, Task,
 };
 use crate::view::{View, ViewError};
 
@@ -98,9 +98,13 @@ fn jobs(job: &Job, parts: &[Part], pending: &BTreeSet<u32>, violations: &mut Vio
         },
     );
     let all = taken == parts.len();
+    let causes = parts
+        .iter()
+        .filter_map(|part| Some(part.failure.as_ref()?.cause()));
+    let is_partial = taken + causes.filter(|cause| *cause == FailureCause::NoQuorum).count() == parts.len();
     let consistent = match state {
         JobState::Running => !pending.is_empty(),
-        JobState::Publishing => all && pending.is_empty() && job.set != 0 && job.with_set,
+        JobState::Publishing => (all || is_partial) && pending.is_empty() && job.set != 0 && job.with_set,
         JobState::Done => all && pending.is_empty() && job.with_set != job.manifest.is_empty(),
         JobState::Failed => pending.is_empty() && (failed > 0 || job.set != 0),
         JobState::Cancelled => pending.is_empty() && taken + failed < parts.len(),

@@ -148,6 +148,12 @@ impl Namespace {
         }
     }
 
+    /// The bytes that count against the quota.
+    pub fn used_bytes(&self) -> u64 {
+        let lease_bytes = self.leases.saturating_mul(limits::LEASE_BYTES);
+        lease_bytes.saturating_add(self.total_bytes)
+    }
+
     /// The effective quota.
     pub fn quota_bytes(&self) -> u64 {
         match self.settings.as_ref().map_or(0, |settings| settings.quota_bytes) {

@@ -5,12 +5,14 @@ mod alarm;
 mod host;
 mod moves;
 mod namespace_ids;
+mod node;
 mod read;
+mod replication;
 mod site;
 mod slots;
 
 use types::epoch::ClusterVersion;
-use types::limits;
+use types::{PartitionId, limits};
 
 use crate::command::NamespaceSettings;
 use crate::guard::GuardPolicy;
@@ -18,99 +20,21 @@ use crate::guard::GuardPolicy;
 pub use alarm::{Alarm, AlarmKind, SetAlarm};
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
 pub use moves::{
-    AbortAttempt, CommitAttempt, MoveChange, MoveCommand, MoveState, Moves, SlotMove, SnapshotFloor,
-    StartAttempt,
+    AbortAttempt, CommitAttempt, MoveChange, MoveCommand, MoveState, Moves, RecoverPartition, RecoveredSlots,
+    Recovery, SlotMove, SnapshotFloor, StartAttempt,
 };
 pub use namespace_ids::NamespaceIds;
+pub use node::{Node, NodeRef, NodeState, Presence, SetNodeState, SetPresence, SetZone};
 pub use read::{
     cluster, guard_policies, host, hosts, namespace, namespaces, node, nodes, partition, partitions, read,
     sites, slots, visit_namespaces,
 };
+pub use replication::{
+    AddReplica, MoveReplica, Partition, RemoveReplica, Replica, ReplicaChange, ReplicaChanges, ReplicaStep,
+    Replication, SetVoter,
+};
 pub use site::{DeleteGuardPolicy, RemoveSite, SITE_LABEL, SetSiteDraining, Site};
 pub use slots::{Location, SlotMap, SlotRange};
-
-/// A node of the cluster.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Node {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(uint64, tag = "2")]
-    pub incarnation: u64,
-    /// `host:port` that peers dial.
-    #[prost(string, tag = "3")]
-    pub peer_address: String,
-    /// `host:port` that clients dial.
-    #[prost(string, tag = "4")]
-    pub client_address: String,
-    /// `host:port` of metrics and health.
-    #[prost(string, tag = "5")]
-    pub http_address: String,
-    #[prost(enumeration = "NodeState", tag = "6")]
-    pub state: i32,
-    /// Highest [`types::epoch::CLUSTER_VERSION`] the node understands.
-    #[prost(uint32, tag = "7")]
-    pub version: u32,
-    /// Number of times the node has started. A lower count reveals a stale copy of its data directory.
-    #[prost(uint64, tag = "8")]
-    pub boots: u64,
-    #[prost(string, tag = "9")]
-    pub name: String,
-}
-
-/// The desired state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
-#[repr(i32)]
-pub enum NodeState {
-    /// Eligible for replicas and leadership.
-    Active = 0,
-    /// Its replicas are being moved away.
-    Draining = 1,
-    /// Permanently removed. Its id is never reused.
-    Removed = 2,
-}
-
-/// A partition and its desired placement.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Partition {
-    #[prost(uint32, tag = "1")]
-    pub id: u32,
-    /// Incremented whenever `replicas` changes. A plan carries the generation it was computed from.
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    /// The desired replicas. The partition's leader reconciles the Raft membership with them.
-    #[prost(message, repeated, tag = "3")]
-    pub replicas: Vec<Replica>,
-}
-
-/// One desired replica.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Replica {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(uint64, tag = "2")]
-    pub node: u64,
-    /// Voter if true, learner otherwise.
-    #[prost(bool, tag = "3")]
-    pub voter: bool,
-    /// Whether this replica bootstraps the Raft group, as its only member, when the partition is created.
-    #[prost(bool, tag = "4")]
-    pub founder: bool,
-    /// The replica of this partition to remove once this one has caught up; 0 for none.
-    #[prost(uint64, tag = "5")]
-    pub replaces: u64,
-}
-
-impl Partition {
-    /// Returns the replica that is replacing `replica`, if that one is being moved.
-    pub fn replacement_for(&self, replica: u64) -> Option<&Replica> {
-        self.replicas.iter().find(|other| other.replaces == replica)
-    }
-
-    /// Whether a replica is being moved.
-    pub fn is_moving(&self) -> bool {
-        self.replicas.iter().any(|replica| replica.replaces != 0)
-    }
-}
 
 /// A namespace.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -207,6 +131,9 @@ pub struct Cluster {
     /// Whether the balancer splits and merges partitions.
     #[prost(bool, tag = "15")]
     pub auto_partitioning: bool,
+    /// `None` until an operator changes it.
+    #[prost(message, optional, tag = "16")]
+    pub replication: Option<Replication>,
 }
 
 /// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.
@@ -223,7 +150,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
     )]
     pub change: Option<Change>,
 }
@@ -234,6 +161,7 @@ impl MetaCommand {
         match &self.change {
             Some(Change::Snapshots(command)) => command.change.is_some(),
             Some(Change::Moves(command)) => command.change.is_some(),
+            Some(Change::ChangeReplicas(changes)) => changes.steps.iter().all(|step| step.change.is_some()),
             change => change.is_some(),
         }
     }
@@ -346,6 +274,22 @@ pub enum Change {
     /// Changes the moves of slots. Requires cluster version 14.
     #[prost(message, tag = "28")]
     Moves(MoveCommand),
+    /// Records a node's zone. This and the following changes require cluster version 15.
+    #[prost(message, tag = "29")]
+    SetZone(SetZone),
+    /// Marks a node as lost, or as back.
+    #[prost(message, tag = "30")]
+    SetPresence(SetPresence),
+    /// Changes the number of voters, which resets each [`Partition::kept_voters`], or the time after which a node is lost.
+    #[prost(message, tag = "31")]
+    SetReplication(Replication),
+    /// Applies several changes of replicas in order, so that a partition's leader makes them in one change of its voters.
+    /// It fails if the first one does, and otherwise ends before the first that fails.
+    #[prost(message, tag = "32")]
+    ChangeReplicas(ReplicaChanges),
+    /// Permanently removes a node, although it still holds replicas.
+    #[prost(message, tag = "33")]
+    RemoveDestroyedNode(NodeRef),
 }
 
 /// See [`Change::DeleteNamespace`].
@@ -375,79 +319,11 @@ pub struct Bootstrap {
     pub version: u32,
 }
 
-/// See [`Change::SetNodeState`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct SetNodeState {
-    #[prost(uint64, tag = "1")]
-    pub node: u64,
-    #[prost(enumeration = "NodeState", tag = "2")]
-    pub state: i32,
-}
-
-/// A node by id.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct NodeRef {
-    #[prost(uint64, tag = "1")]
-    pub node: u64,
-}
-
-/// See [`Change::AddReplica`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct AddReplica {
-    #[prost(uint32, tag = "1")]
-    pub partition: u32,
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    #[prost(uint64, tag = "3")]
-    pub node: u64,
-    #[prost(bool, tag = "4")]
-    pub voter: bool,
-}
-
-/// See [`Change::RemoveReplica`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct RemoveReplica {
-    #[prost(uint32, tag = "1")]
-    pub partition: u32,
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    #[prost(uint64, tag = "3")]
-    pub replica: u64,
-}
-
-/// See [`Change::SetVoter`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct SetVoter {
-    #[prost(uint32, tag = "1")]
-    pub partition: u32,
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    #[prost(uint64, tag = "3")]
-    pub replica: u64,
-    #[prost(bool, tag = "4")]
-    pub voter: bool,
-}
-
 /// See [`Change::SetFrozen`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetFrozen {
     #[prost(bool, tag = "1")]
     pub frozen: bool,
-}
-
-/// See [`Change::MoveReplica`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct MoveReplica {
-    #[prost(uint32, tag = "1")]
-    pub partition: u32,
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    /// The source node.
-    #[prost(uint64, tag = "3")]
-    pub from: u64,
-    /// The target node. It may already hold a replica of the partition.
-    #[prost(uint64, tag = "4")]
-    pub to: u64,
 }
 
 /// See [`Change::Noop`].
@@ -483,6 +359,23 @@ impl ClusterMap {
     /// The cluster version, or 0 before bootstrap.
     pub fn version(&self) -> ClusterVersion {
         ClusterVersion(self.cluster.as_ref().map_or(0, |cluster| cluster.version))
+    }
+
+    /// A node by id, even if it was removed.
+    pub fn node(&self, id: u64) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// The nodes that have not been removed.
+    pub fn members(&self) -> impl Iterator<Item = &Node> + Clone {
+        self.nodes
+            .iter()
+            .filter(|node| node.state() != NodeState::Removed)
+    }
+
+    /// A partition by id.
+    pub fn partition(&self, id: PartitionId) -> Option<&Partition> {
+        self.partitions.iter().find(|partition| partition.id == id.0)
     }
 
     /// The alarms that clients have raised, in all namespaces.

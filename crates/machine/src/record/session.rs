@@ -29,8 +29,8 @@ pub struct Session {
     /// The session's bucket in the idle index: `used_ms / IDLE_UNIT_MS`.
     #[prost(uint64, tag = "3")]
     pub idle_unit: u64,
-    /// [`State::restores`](super::state::State::restores) when the session was opened. If it is lower than
-    /// the current count, the session belongs to the cluster that this one was restored from. It still
+    /// [`State::restores`](super::state::State::restores) when the session was opened. If it differs from
+    /// the current count, the session belongs to the cluster or the partition that this one was restored from. It still
     /// returns cached replies, but executes no new command.
     #[prost(uint64, tag = "4")]
     pub restores: u64,

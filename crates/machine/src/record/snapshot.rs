@@ -9,6 +9,7 @@
 //! task   waiting --Assign--> running --Report(failure) or Fail--> waiting
 //!        either  --Report(snapshot)--> done for each job that the snapshot is recent enough for
 //!        either  --a job reaches its failure limit--> failed for that job
+//!        either  --Fail(no quorum)--> failed for all its jobs
 //!        either  --Cancel--> ended for that job; a task without jobs is deleted and its node stops
 //! job    see `JobState`
 //! ```
@@ -122,6 +123,13 @@ pub struct Job {
     pub text: String,
 }
 
+impl Job {
+    /// Whether the job has published a set that lacks some partitions.
+    pub fn has_partial_set(&self) -> bool {
+        self.failed > 0 && !self.manifest.is_empty()
+    }
+}
+
 /// What triggered a job. The value 4 is reserved and must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
@@ -187,7 +195,7 @@ pub enum PartState {
     Cancelled = 0,
     /// The snapshot is in the repository.
     Taken = 1,
-    /// Too many attempts failed.
+    /// Too many attempts failed, or the partition has no quorum.
     Failed = 2,
 }
 
@@ -246,6 +254,8 @@ pub enum FailureCause {
     Disk = 5,
     /// The replica is corrupt.
     Corrupt = 6,
+    /// The partition has no quorum. It is not tried again, and a set is published without it.
+    NoQuorum = 7,
 }
 
 /// A pending or running snapshot of one partition.

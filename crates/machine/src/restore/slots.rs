@@ -40,8 +40,20 @@ pub(super) fn adopt(
             format!("the cluster map assigns slots {missing} to partition {partition}, which lacks them");
         return Err(ViewError::new(text));
     }
+    own(context, &missing, |slot| {
+        let location = map.locate(slot);
+        (location.partition == partition).then_some(location.epoch)
+    })
+}
+
+/// Makes a partition own exactly the slots that have an epoch, and removes what it has of those in `missing`.
+pub(super) fn own(
+    context: &mut Context<'_>,
+    missing: &SlotSet,
+    epoch_of: impl Fn(Slot) -> Option<u64>,
+) -> Result<(), ViewError> {
     let mut partial = Vec::new();
-    RangeScan::starting_at(&missing, &Bytes::new()).advance(&context.overlay, &mut |key, _| {
+    RangeScan::starting_at(missing, &Bytes::new()).advance(&context.overlay, &mut |key, _| {
         partial.push(Bytes::copy_from_slice(key));
         ControlFlow::Continue(())
     })?;
@@ -50,10 +62,9 @@ pub(super) fn adopt(
     }
     let clock_ms = context.state.clock_ms;
     let owned = ownership::collect(|slot| {
-        let location = map.locate(slot);
-        (location.partition == partition).then(|| Tenure {
-            epoch: location.epoch,
-            ..old.resumed(slot, clock_ms).unwrap_or_default()
+        Some(Tenure {
+            epoch: epoch_of(slot)?,
+            ..context.ownership.resumed(slot, clock_ms).unwrap_or_default()
         })
     });
     context.set_ownership(Ownership {

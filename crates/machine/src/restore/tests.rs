@@ -272,7 +272,7 @@ proptest! {
 }
 
 fn change(machine: &mut Machine, change: meta::Change) -> CommandResult {
-    let body = Body::Meta(MetaCommand { change: Some(change) });
+    let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
     let reply = machine.reply(command(Space::PARTITION, body));
     let result = reply.result.expect("a reply has a result");
     assert!(crate::testing::refusal_of(&result).is_none(), "{result:?}");
@@ -441,7 +441,7 @@ fn late_changes_of_the_old_cluster_are_refused() {
     };
     let freeze = |frozen| {
         let change = Some(meta::Change::SetFrozen(meta::SetFrozen { frozen }));
-        Body::Meta(MetaCommand { change })
+        Body::Meta(Box::new(MetaCommand { change }))
     };
     let mut machine = cluster();
     machine.reply(in_meta_session(0, Body::SessionOpen(SessionOpen {})));
@@ -460,4 +460,22 @@ fn late_changes_of_the_old_cluster_are_refused() {
         "the reply is cached"
     );
     assert!(read(&machine).cluster.expect("bootstrapped").frozen);
+}
+
+#[test]
+fn recovered_partition_fences_its_sessions_without_counting_a_restore() {
+    let open = || Body::SessionOpen(SessionOpen {});
+    let mut machine = Machine::default();
+    machine.reply(in_session(0, open()));
+    let first = machine.reply(in_session(1, put("a", "1", 0)));
+    let slots = std::iter::once(SPACE.slot).collect();
+    let jump = RestoreJump { from: 1, to: 9 };
+    let changes = recovered_partition(&machine.view, &ClusterMap::default(), &slots, 3, jump);
+    commit(&mut machine, changes.unwrap());
+    assert_eq!(machine.reply(in_session(1, put("a", "1", 0))), first);
+    let late = refused(&mut machine, in_session(2, put("a", "2", 0)));
+    assert_eq!(late, Some(RefusalKind::SessionExpired));
+    assert_eq!(machine.put("a", "3"), 9_000_001);
+    // A higher count would end the sessions of every partition to which these slots move.
+    assert_eq!(state::read(&machine.view).unwrap().restores, 0);
 }

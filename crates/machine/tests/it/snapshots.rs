@@ -227,7 +227,7 @@ impl Replica {
     fn change(&mut self, change: meta::Change) {
         self.apply(vec![Command {
             slot: u32::from(Slot::PARTITION.0),
-            body: Some(Body::Meta(MetaCommand { change: Some(change) })),
+            body: Some(Body::Meta(Box::new(MetaCommand { change: Some(change) }))),
             ..Command::default()
         }]);
     }

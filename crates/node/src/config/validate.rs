@@ -72,6 +72,13 @@ impl Validator {
                 "must be at most 128 bytes without control characters",
             );
         }
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if config.node.zone.len() > types::limits::ZONE_BYTES || !config.node.zone.chars().all(is_plain) {
+            self.add(
+                "node.zone",
+                "must be at most 63 letters, digits, dots, dashes or underscores",
+            );
+        }
         self.check_range("node.worker_threads", config.node.worker_threads as u64, 0, 256);
     }
 

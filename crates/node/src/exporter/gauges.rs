@@ -286,6 +286,7 @@ mod tests {
         let mut registry = Registry::default();
         node.register(&mut registry);
         let peer = PeerStatus {
+            silent_ms: 0,
             node: types::NodeId(2),
             address: String::new(),
             state: PeerState::Silent,

@@ -59,7 +59,7 @@ impl Follower {
     }
 
     fn change(&mut self, change: Change) {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         let reply = self.replica.reply(command(Space::PARTITION, body));
         assert_eq!(reply.result.as_ref().and_then(refusal_of), None);
     }

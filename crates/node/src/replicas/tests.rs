@@ -21,6 +21,7 @@ fn map(generation: u64, replicas: &[(u64, u64, bool)]) -> ClusterMap {
             id: 4,
             generation,
             replicas,
+            kept_voters: 0,
         }],
         ..ClusterMap::default()
     }

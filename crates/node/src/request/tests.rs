@@ -27,7 +27,7 @@ async fn serve(
 }
 
 fn requests() -> Arc<Requests> {
-    Requests::new(0xabc, ClusterId(0xc1), Arc::default())
+    Requests::new(0xabc, ClusterId(0xc1), Arc::default(), Arc::default())
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,7 +128,7 @@ fn server_deadline_precedes_the_client_timeout() {
 #[tokio::test(start_paused = true)]
 async fn failures_are_counted_by_code() {
     let metrics = Arc::new(Metrics::default());
-    let requests = Requests::new(1, ClusterId(0xc1), metrics.clone());
+    let requests = Requests::new(1, ClusterId(0xc1), Arc::default(), metrics.clone());
     for status in ["0", "14", "14", "3"] {
         serve(&requests, HeaderMap::new(), headers(&[("grpc-status", status)])).await;
     }

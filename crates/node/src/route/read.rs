@@ -55,7 +55,7 @@ impl Core {
             return self.query_at(location, query, true).await;
         };
         query.slot_epoch = location.epoch;
-        reject_refusal(self.query_replica(&replica, query).await?)
+        reject_refusal(self.query_replica(&replica, query).await?, location)
     }
 
     async fn query_at(
@@ -76,7 +76,7 @@ impl Core {
             }
             _ => self.query_at_leader(partition, query, serializable).await?,
         };
-        reject_refusal(queried)
+        reject_refusal(queried, location)
     }
 
     /// Serves a linearizable read from the local replica once it has applied the ReadIndex. A query with a
@@ -181,7 +181,7 @@ impl Core {
     }
 
     /// Obtains a ReadIndex from the leader, without waiting for the local replica to apply it.
-    async fn fetch_read_index(&self, partition: PartitionId) -> Result<ReadPoint, ServerError> {
+    pub(super) async fn fetch_read_index(&self, partition: PartitionId) -> Result<ReadPoint, ServerError> {
         self.with_leader(partition, RetryPolicy::Read, |target, remaining| async move {
             match target {
                 Target::Local(replica) => replica
@@ -288,6 +288,7 @@ impl Core {
             self.record_leader(partition, node, response.term);
         }
         Ok(Queried {
+            location: Location::default(),
             term: response.term,
             index: response.index,
             response: decode(response.answer)?,
@@ -312,6 +313,7 @@ impl Core {
         let executed = self.reads.execute(replica, query, self.request_deadline());
         let (response, memory) = executed.await.map_err(AttemptError::Final)?;
         Ok(Queried {
+            location: Location::default(),
             term,
             index,
             response,
@@ -320,10 +322,10 @@ impl Core {
     }
 }
 
-fn reject_refusal(queried: Queried) -> Result<Queried, ServerError> {
+fn reject_refusal(queried: Queried, location: Location) -> Result<Queried, ServerError> {
     match queried.response.result {
         Some(QueryResult::Refused(refusal)) => Err(ServerError::Refused(refusal)),
-        _ => Ok(queried),
+        _ => Ok(Queried { location, ..queried }),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use machine::command::{Body, LeaseIds, Properties};
 use machine::outcome::{CommandResult, Renewed, Reply};
+use machine::record::meta::Location;
 use machine::record::ownership::{self, Tenure};
 use machine::record::{Space, kv, lease};
 use machine::{Command, View, ViewError};
@@ -53,6 +54,7 @@ impl Core {
         let rest: Vec<i64> = rest.map(|(id, _)| *id).collect();
         let mut proposed = if rest.is_empty() {
             Proposed {
+                location: Location::default(),
                 term: point.term,
                 leader: point.leader,
                 index: point.index,

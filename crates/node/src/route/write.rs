@@ -54,8 +54,7 @@ impl Core {
                 if is_retry {
                     Box::pin(self.check_served(location, command)).await?;
                 }
-                self.propose_to(location.partition, command, properties, policy)
-                    .await
+                self.propose_to(location, command, properties, policy).await
             }
         });
         match proposed.await {
@@ -83,12 +82,13 @@ impl Core {
 
     async fn propose_to(
         &self,
-        partition: PartitionId,
+        location: Location,
         command: &Command,
         properties: Properties,
         policy: RetryPolicy,
     ) -> Result<Proposed, ServerError> {
-        let proposed = self
+        let partition = location.partition;
+        let mut proposed = self
             .with_leader(partition, policy, |target, remaining| {
                 let command = command.clone();
                 async move {
@@ -105,6 +105,7 @@ impl Core {
                 }
             })
             .await?;
+        proposed.location = location;
         match proposed.reply.result {
             Some(CommandResult::Refused(refusal)) => Err(ServerError::Refused(refusal)),
             _ => Ok(proposed),
@@ -153,6 +154,7 @@ impl Core {
             Priority::Normal
         };
         self.metrics.count_write(command.slot);
+        let namespace = command.namespace;
         let started = Instant::now();
         let done = replica
             .propose_with_priority(command, priority, remaining)
@@ -163,7 +165,17 @@ impl Core {
         if let Some(admitted) = admitted {
             admitted.record_latency(latency);
         }
+        if let Some(CommandResult::Refused(refusal)) = &done.reply.result
+            && refusal.kind() == RefusalKind::NoSpace
+        {
+            let quota_bytes = refusal.detail as u64;
+            self.metrics
+                .quota_rejections
+                .lock()
+                .insert(namespace, quota_bytes);
+        }
         Ok(Proposed {
+            location: Location::default(),
             term: done.term,
             leader: done.leader,
             index: done.index,
@@ -213,6 +225,7 @@ impl Core {
         let point = ReadPoint { term, leader, index };
         self.wait_local_apply(partition, point, deadline).await?;
         Ok(Proposed {
+            location: Location::default(),
             term,
             leader,
             index,

@@ -194,7 +194,7 @@ fn stored_refusals_are_reworded() {
     });
     let command = |change: Change| Command {
         slot: u32::from(Slot::PARTITION.0),
-        body: Some(Body::Meta(MetaCommand { change: Some(change) })),
+        body: Some(Body::Meta(Box::new(MetaCommand { change: Some(change) }))),
         ..Command::default()
     };
     let batch = Batch {

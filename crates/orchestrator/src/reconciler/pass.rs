@@ -262,7 +262,7 @@ impl ReconcilePass<'_> {
         Claim {
             owner,
             ttl_ms: 0,
-            restore_epoch: map.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
+            restore_epoch: map.restore_epoch_of(self.space.slot),
         }
     }
 

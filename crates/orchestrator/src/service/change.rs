@@ -1,7 +1,6 @@
 //! The `Changes` gRPC service. Plans are read from the records, and their steps are derived for each request.
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, ServerError};
@@ -14,7 +13,7 @@ use service_machine::{Change, ReasonKind, ServiceRecords, instance_name};
 use tonic::{Request, Response};
 use types::limits::SERVICE_INSTANCES;
 
-use super::{Service, apply, namespace_or_default, refused, view, volume};
+use super::{Service, apply, listing, namespace_or_default, refused, view, volume};
 use crate::reconciler::wire::transcode;
 use crate::service_name;
 
@@ -202,14 +201,11 @@ impl Service {
 
     async fn read_plans(&self, space: &KeySpace) -> Result<Vec<v1::ChangePlan>, ServerError> {
         let range = (Bytes::from_static(PLANS.0), Bytes::from_static(PLANS.1));
-        match view::read_range::<ChangePlan>(&self.core, space, range).await {
-            Ok(plans) => Ok(plans
-                .iter()
-                .map(|plan| describe(space, plan, Dag::default()))
-                .collect()),
-            Err(_) if self.core.is_key_space_deleted(space.id.0) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        let plans = view::read_range::<ChangePlan>(&self.core, space, range).await?;
+        Ok(plans
+            .iter()
+            .map(|plan| describe(space, plan, Dag::default()))
+            .collect())
     }
 
     async fn control(
@@ -277,14 +273,13 @@ impl Changes for Service {
     }
 
     async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListChangesResponse> {
-        let request = request.into_inner();
-        let spaces = match request.name.as_str() {
-            "" => view::service_spaces(&self.core, &request.namespace).await?,
-            name => vec![self.space(&request.namespace, name).await?],
-        };
-        let plans = futures::stream::iter(spaces).map(|space| async move { self.read_plans(&space).await });
-        let plans = plans.buffered(view::LIST_CONCURRENCY).try_concat().await;
-        into_rpc_result(plans.map(|plans| v1::ListChangesResponse { plans }))
+        let (spaces, completeness) = self.select_services(&request).await?;
+        let read = |space: KeySpace| async move { self.read_plans(&space).await };
+        let listing = listing::list(&self.core, spaces, completeness, read).await?;
+        Ok(Response::new(v1::ListChangesResponse {
+            plans: listing.items,
+            unavailable: listing.unavailable,
+        }))
     }
 
     async fn get(&self, request: Request<v1::ChangeRequest>) -> RpcResult<v1::ChangePlan> {

@@ -25,6 +25,7 @@ use watch::proxy::key_value;
 use watch::stream;
 use watch::stream::{CreateWatch, StreamOptions, StreamRequest};
 
+use super::listing::{self, Completeness};
 use super::service_not_found;
 use crate::is_service;
 use crate::service_name;
@@ -246,21 +247,25 @@ fn reword_event(mut event: v1::Event) -> v1::Event {
 }
 
 /// See `Services.List`.
-pub(super) async fn list(core: &Core, namespace: &str) -> Result<v1::ListServicesResponse, ServerError> {
+pub(super) async fn list(
+    core: &Core,
+    namespace: &str,
+    completeness: Completeness,
+) -> Result<v1::ListServicesResponse, ServerError> {
     let spaces = service_spaces(core, namespace).await?;
-    let views = futures::stream::iter(spaces).map(|space| async move {
+    let read = |space: KeySpace| async move {
         let found = read_desired(core, &space).await?;
-        Ok(found.map(|(service, spec)| v1::ServiceView {
+        Ok(Vec::from_iter(found.map(|(service, spec)| v1::ServiceView {
             remedy: remedy(&space, &service),
             service: Some(service),
             spec: Some(spec),
             ..empty_view(core, &space)
-        }))
-    });
-    let views: Vec<Result<_, ServerError>> = views.buffered(LIST_CONCURRENCY).collect().await;
-    let services: Result<Vec<Option<v1::ServiceView>>, ServerError> = views.into_iter().collect();
+        })))
+    };
+    let listing = listing::list(core, spaces, completeness, read).await?;
     Ok(v1::ListServicesResponse {
-        services: services?.into_iter().flatten().collect(),
+        services: listing.items,
+        unavailable: listing.unavailable,
     })
 }
 

@@ -1,15 +1,15 @@
 //! The `Volumes` gRPC service, and the check that a host drain abandons no data.
 
-use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
-use node::rpc::{RpcResult, into_rpc_result};
+use node::rpc::RpcResult;
 use node::{KeySpace, ServerError};
 use proto::v1;
 use proto::v1::volumes_server::Volumes;
 use service_machine::command::{AttachVolume, SetInstanceIntent};
 use service_machine::{Change, Instance, InstanceIntent, ServiceRecords, VolumeId, instance_name};
-use tonic::Request;
+use tonic::{Request, Response};
 
+use super::listing::{self, Completeness};
 use super::{Service, refused, view};
 use crate::service_name;
 
@@ -29,15 +29,16 @@ pub(super) fn only_copies<'a>(
 #[tonic::async_trait]
 impl Volumes for Service {
     async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListVolumesResponse> {
-        let request = request.into_inner();
-        let spaces = match request.name.as_str() {
-            "" => view::service_spaces(&self.core, &request.namespace).await?,
-            name => vec![self.space(&request.namespace, name).await?],
+        let (spaces, completeness) = self.select_services(&request).await?;
+        let read = |space: KeySpace| async move {
+            let records = view::read_records(&self.core, &space).await?;
+            Ok(self.volumes(&space, &records))
         };
-        let volumes = self
-            .collect(spaces, |space, records| self.volumes(space, records))
-            .await;
-        into_rpc_result(volumes.map(|volumes| v1::ListVolumesResponse { volumes }))
+        let listing = listing::list(&self.core, spaces, completeness, read).await?;
+        Ok(Response::new(v1::ListVolumesResponse {
+            volumes: listing.items,
+            unavailable: listing.unavailable,
+        }))
     }
 
     async fn attach(&self, request: Request<v1::VolumeRequest>) -> RpcResult<v1::ServiceResponse> {
@@ -85,21 +86,19 @@ fn parse_id(text: &str) -> Result<VolumeId, ServerError> {
 }
 
 impl Service {
-    /// Reads each service and concatenates what `select` finds in it.
+    /// Reads each service and concatenates what `select` finds in it. Fails if one is unavailable.
     pub(super) async fn collect<T: Send>(
         &self,
         spaces: Vec<KeySpace>,
         select: impl Fn(&KeySpace, &ServiceRecords) -> Vec<T> + Sync,
     ) -> Result<Vec<T>, ServerError> {
         let select = &select;
-        let found = futures::stream::iter(spaces).map(|space| async move {
-            match view::read_records(&self.core, &space).await {
-                Ok(records) => Ok(select(&space, &records)),
-                Err(_) if self.core.is_key_space_deleted(space.id.0) => Ok(Vec::new()),
-                Err(error) => Err(error),
-            }
-        });
-        found.buffered(view::LIST_CONCURRENCY).try_concat().await
+        let read = |space: KeySpace| async move {
+            let records = view::read_records(&self.core, &space).await?;
+            Ok(select(&space, &records))
+        };
+        let listing = listing::list(&self.core, spaces, Completeness::Complete, read).await?;
+        Ok(listing.items)
     }
 
     fn volumes(&self, space: &KeySpace, records: &ServiceRecords) -> Vec<v1::Volume> {

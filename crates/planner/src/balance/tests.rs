@@ -32,12 +32,13 @@ fn cluster(nodes: u64, leaders: &[u64]) -> (ClusterMap, ObservedCluster) {
             id: n as u32,
             generation: 1,
             replicas,
+            kept_voters: 0,
         });
         let group = ObservedPartition {
             leader: Some(NodeId(*leader)),
             caught_up: voters.clone(),
             voters,
-            learners: BTreeSet::new(),
+            ..ObservedPartition::default()
         };
         observed.partitions.insert(PartitionId(n as u32), group);
     }

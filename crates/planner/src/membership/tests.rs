@@ -42,6 +42,7 @@ fn check_with_flags(
         id: 1,
         generation: 1,
         replicas,
+        kept_voters: 0,
     };
     let members = GroupMembership {
         leader: ReplicaId(voters[0]),
@@ -277,4 +278,35 @@ fn voter_change_requires_reachable_majority() {
         true,
         MembershipChange::Wait,
     );
+}
+
+#[test]
+fn move_swaps_its_replicas_in_one_change() {
+    let replica = |id, replaces| Replica {
+        id,
+        node: id,
+        voter: true,
+        replaces,
+        ..Replica::default()
+    };
+    let moving = Partition {
+        replicas: vec![replica(1, 0), replica(2, 0), replica(3, 0), replica(4, 3)],
+        ..Partition::default()
+    };
+    let next = |voters: &[u64], learners: &[u64], caught_up: &[u64]| {
+        let members = GroupMembership {
+            leader: ReplicaId(1),
+            voters: ids(voters),
+            learners: ids(learners),
+            caught_up: ids(caught_up),
+            ..GroupMembership::default()
+        };
+        next_change(&moving, &members, true)
+    };
+    assert_eq!(next(&[1, 2, 3], &[4], &[1, 2]), MembershipChange::Wait);
+    assert_eq!(
+        next(&[1, 2, 3], &[4], &[1, 2, 4]),
+        MembershipChange::SetVoters(ids(&[1, 2, 4]))
+    );
+    assert_eq!(next(&[1, 2, 4], &[3], &[1, 2, 3]), MembershipChange::Done);
 }

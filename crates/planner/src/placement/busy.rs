@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use machine::record::meta::{ClusterMap, Partition};
+use machine::record::meta::{ClusterMap, Partition, Presence};
 use types::{NodeId, PartitionId};
 
 use super::Step;
 use crate::balance::eligible_nodes;
 use crate::input::ObservedCluster;
+use crate::zones::{Topology, voter_nodes};
 
 /// What the leaders of the busy partitions need.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,9 +40,10 @@ pub(super) fn plan(map: &ClusterMap, observed: &ObservedCluster) -> BusyPlan {
             led.push(partition);
         }
     }
+    let topology = Topology::new(map);
     let Some((&to, fewest)) = led
         .iter()
-        .filter(|(node, _)| !observed.full.contains(node))
+        .filter(|(node, _)| !observed.full.contains(node) && topology.presence(**node) == Presence::Present)
         .min_by_key(|(_, led)| led.len())
     else {
         return BusyPlan::Balanced;
@@ -67,14 +69,14 @@ pub(super) fn plan(map: &ClusterMap, observed: &ObservedCluster) -> BusyPlan {
             .count()
     };
     let step = candidates.into_iter().find_map(|(leader, partition)| {
-        let followers = partition
-            .replicas
+        let voters = voter_nodes(partition);
+        let followers = voters
             .iter()
-            .filter(|replica| replica.node != leader.0);
+            .filter(|node| **node != leader && topology.allows_move(&voters, **node, to));
         Some(Step::Move {
             partition: PartitionId(partition.id),
             generation: partition.generation,
-            from: NodeId(followers.max_by_key(|replica| replicas_on(replica.node))?.node),
+            from: *followers.max_by_key(|node| replicas_on(node.0))?,
             to,
             reason: "the node should lead a busy partition",
         })
@@ -103,7 +105,9 @@ mod tests {
         for (id, nodes) in (1..).zip(partitions) {
             let replicas = nodes
                 .map(|node| Replica {
+                    id: node,
                     node,
+                    voter: true,
                     ..Replica::default()
                 })
                 .into();

@@ -2,11 +2,13 @@
 
 mod moves;
 mod plans;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use machine::record::meta::{ClusterMap, Node, NodeState, Partition, Replica};
+use machine::record::meta::{Cluster, ClusterMap, Node, NodeState, Partition, Replica};
 use proptest::prelude::*;
+use types::epoch::CLUSTER_VERSION;
 use types::{NodeId, PartitionId, ReplicaId};
 
 use super::{Step, plan_placement};
@@ -22,7 +24,13 @@ struct Model {
 
 impl Model {
     fn new(nodes: u64, partitions: u32) -> Model {
-        let mut map = ClusterMap::default();
+        let mut map = ClusterMap {
+            cluster: Some(Cluster {
+                version: CLUSTER_VERSION.0,
+                ..Cluster::default()
+            }),
+            ..ClusterMap::default()
+        };
         let mut next = 1;
         for id in 0..=partitions {
             let replica = Replica {
@@ -36,6 +44,7 @@ impl Model {
                 id,
                 generation: 1,
                 replicas: vec![replica],
+                kept_voters: 0,
             });
             next += 1;
         }
@@ -88,7 +97,6 @@ impl Model {
             group.voters = ids(true);
             group.learners = ids(false);
             group.caught_up = group.voters.union(&group.learners).copied().collect();
-            self.observed.surplus_expired.insert(PartitionId(partition.id));
             group.leader = partition
                 .replicas
                 .iter()
@@ -234,7 +242,12 @@ impl Model {
             .count();
         for partition in &self.map.partitions {
             let voters = partition.replicas.iter().filter(|r| r.voter).count();
-            assert_eq!(voters, active.min(3), "partition {}", partition.id);
+            let expected = if partition.id == 0 && active >= 5 {
+                5
+            } else {
+                active.min(3)
+            };
+            assert_eq!(voters, expected, "partition {}", partition.id);
             let nodes: BTreeSet<_> = partition.replicas.iter().map(|r| r.node).collect();
             assert_eq!(
                 nodes.len(),
@@ -386,20 +399,20 @@ fn dead_draining_node_is_removed_before_live_one() {
         "the dead node is not draining, so quorum needs node 2"
     );
     model.set_state(3, NodeState::Draining);
-    let first = plan(&model);
-    let replaced = first.iter().filter(|step| match step {
+    let steps = plan(&model);
+    let is_dead = steps.iter().map(|step| match step {
         Step::Remove { replica, .. } | Step::SetVoter { replica, .. } => dead.contains(replica),
-        Step::Add { .. } | Step::Move { .. } => false,
+        Step::Add { .. } | Step::Move { .. } => panic!("no node can take a replica: {step:?}"),
     });
-    assert_eq!((replaced.count(), first.len()), (2, 2), "{first:?}");
-    first.into_iter().for_each(|step| model.perform(step));
-    settle(&mut model);
-    let second = plan(&model);
-    assert_eq!(second.len(), 2, "the live node is removed next: {second:?}");
+    assert_eq!(
+        is_dead.collect::<Vec<_>>(),
+        [true, false, true, false],
+        "{steps:?}"
+    );
 }
 
 #[test]
-fn surplus_is_removed_only_after_grace_period_and_unless_frozen() {
+fn surplus_is_removed_unless_an_operator_added_it_or_placement_is_frozen() {
     let mut model = Model::new(3, 1);
     model.converge();
     model.join(4);
@@ -411,36 +424,22 @@ fn surplus_is_removed_only_after_grace_period_and_unless_frozen() {
     };
     model.map.partitions[1].replicas.push(extra);
     model.settle();
-    model.observed.surplus_expired.clear();
-    let no_spread = |steps: Vec<Step>| {
-        steps
-            .into_iter()
-            .filter(|s| s.partition().0 == 1)
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(
-        no_spread(plan_placement(
-            &model.map,
-            &model.observed,
-            &PlacementPolicy::default()
-        )),
-        vec![]
-    );
-    model.observed.surplus_expired.insert(PartitionId(1));
+    let steps = planned(&model, &PlacementPolicy::default());
+    assert!(matches!(steps[..], [Step::Remove { .. }]), "{steps:?}");
     let frozen = PlacementPolicy {
         frozen: true,
         ..PlacementPolicy::default()
     };
+    assert_eq!(planned(&model, &frozen), vec![]);
+    model.map.partitions[1].kept_voters = 4;
+    assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
+    model.map.partitions[1].kept_voters = 0;
+    model.map.cluster.as_mut().unwrap().version = 14;
     assert_eq!(
-        no_spread(plan_placement(&model.map, &model.observed, &frozen)),
-        vec![]
+        planned(&model, &PlacementPolicy::default()),
+        vec![],
+        "an operator may have added it"
     );
-    let steps = no_spread(plan_placement(
-        &model.map,
-        &model.observed,
-        &PlacementPolicy::default(),
-    ));
-    assert!(matches!(steps[..], [Step::Remove { .. }]), "{steps:?}");
 }
 
 /// Returns the steps planned for partition 1.

@@ -12,6 +12,8 @@ use super::{SnapshotInput, SnapshotLimits};
 
 const MINUTE_MS: u64 = 60 * 1000;
 const DAY_MINUTES: u64 = 24 * 60;
+/// The least time between a partial set and an extra one, in case a quorum comes and goes.
+const COMPLETION_DELAY_MS: u64 = MINUTE_MS;
 
 /// Returns the jobs to start, at most one per schedule. `wall_ms` is used for time-of-day windows and
 /// intervals.
@@ -43,7 +45,7 @@ fn is_open(settings: &ScheduleSettings, wall_ms: u64) -> bool {
 fn allows_next_job(last: &Job, limits: &SnapshotLimits, now_ms: u64) -> bool {
     match last.state() {
         JobState::Running | JobState::Publishing => false,
-        JobState::Failed => now_ms.saturating_sub(last.ended_ms) >= limits.retry_ms,
+        JobState::Failed => last.has_partial_set() || now_ms.saturating_sub(last.ended_ms) >= limits.retry_ms,
         JobState::Done | JobState::Cancelled => true,
     }
 }
@@ -55,7 +57,7 @@ fn due_job(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Optio
         cause: cause as i32,
         namespace: schedule.namespace,
         generation: schedule.generation,
-        // A partial set would be mistaken for the latest backup and push complete sets out of retention.
+        // Only a job for all partitions publishes a set.
         with_set: cause == Cause::Interval && schedule.namespace == 0,
         ..Begin::default()
     };
@@ -63,7 +65,8 @@ fn due_job(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Optio
     if partitions.is_empty() {
         return None;
     }
-    if settings.interval_ms != 0 && since_interval_job(input, schedule, wall_ms) >= settings.interval_ms {
+    let has_elapsed = since_interval_job(input, schedule, wall_ms) >= settings.interval_ms;
+    if settings.interval_ms != 0 && (has_elapsed || (schedule.namespace == 0 && can_complete_set(input))) {
         return Some(begin(Cause::Interval, partitions));
     }
     let grown = |entries: bool| -> BTreeSet<PartitionId> {
@@ -92,6 +95,14 @@ fn due_job(input: SnapshotInput<'_>, schedule: &Schedule, wall_ms: u64) -> Optio
         grown.insert(PartitionId::META);
     }
     Some(begin(cause, grown))
+}
+
+/// Whether the newest set is partial, and a complete one can be taken now.
+fn can_complete_set(input: SnapshotInput<'_>) -> bool {
+    let mut jobs = input.snapshots.jobs.iter().rev();
+    let is_retried =
+        |job: &Job| job.has_partial_set() && input.now_ms.saturating_sub(job.ended_ms) >= COMPLETION_DELAY_MS;
+    input.partitions.leaderless_ms.is_empty() && jobs.find(|job| job.with_set).is_some_and(is_retried)
 }
 
 fn request_partition(partition: PartitionId) -> RequestedPartition {

@@ -52,6 +52,7 @@ fn model(partitions: u32) -> Model {
             id,
             generation: 1,
             replicas: replicas.collect(),
+            kept_voters: 0,
         });
         let all = (1..=3).map(|node| replica(id, node));
         let group = ObservedPartition {
@@ -289,6 +290,34 @@ fn stuck_or_unassignable_tasks_fail() {
     check_fails(0, TooOld, "partition has only applied log index 50", |model| {
         model.task().waiters[0].min_index = 51;
     });
+}
+
+#[test]
+fn task_outwaits_an_election_but_not_a_lost_quorum() {
+    let causes = |version: u32, leaderless_ms, waited_ms: u64| {
+        let mut model = model(2).with_task(2, 1).with_task(1, 1);
+        model.map.cluster = Some(Cluster {
+            version,
+            ..Cluster::default()
+        });
+        model.nodes.partitions.remove(&PartitionId(1));
+        model
+            .partitions
+            .leaderless_ms
+            .insert(PartitionId(1), leaderless_ms);
+        model.task().started_ms = model.now_ms - waited_ms;
+        let plan = model.plan(SnapshotLimits::default());
+        assert_eq!(order(&plan), [2], "the other partition goes on");
+        plan.fail
+            .iter()
+            .map(|task| task.failure.cause())
+            .collect::<Vec<_>>()
+    };
+    let version = types::epoch::PARTIAL_SETS_SINCE.0;
+    assert_eq!(causes(version, 9_999, 60_000), []);
+    assert_eq!(causes(version, 60_000, 2_999), []);
+    assert_eq!(causes(version, 10_000, 3_000), [FailureCause::NoQuorum]);
+    assert_eq!(causes(version - 1, 10_000, 3_000), [FailureCause::NoReplica]);
 }
 
 #[test]

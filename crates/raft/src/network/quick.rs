@@ -7,8 +7,8 @@
 //!
 //! ```text
 //! node found dead -> ask the other voters for their last log ids (one request per node)
-//!   local log is the best (or wins the tie-break) -> campaign as soon as all have responded
-//!   otherwise, or a response is missing           -> campaign after 20-50 ms, unless another replica has
+//!   local log is the best (or wins the tie-break) -> campaign as soon as all reachable ones have responded
+//!   otherwise, or those are no majority           -> campaign after 20-50 ms, unless another replica has
 //! no leader 300 ms later -> repeat once, then fall back to the election timeouts
 //! ```
 //!
@@ -292,8 +292,8 @@ fn query_last_logs(peers: &Arc<Peers>, orphans: &[LeaderlessGroup]) -> BTreeMap<
     pending.collect()
 }
 
-/// Whether this replica has the most advanced log among the surviving voters. A voter that did not respond is
-/// assumed to be ahead.
+/// Whether this replica has the most advanced log among the voters that have responded, and forms a majority with them.
+/// A silent voter may be ahead, but it may also have died together with the leader, and its vote is then not needed.
 fn campaigns_first(orphan: &LeaderlessGroup, remote_logs: &[Arc<BTreeMap<ReplicaId, LastLogId>>]) -> bool {
     // Read this only now: entries that were in flight when the leader died may have arrived since.
     let last_log = orphan.raft.data_metrics().borrow_watched().last_log;
@@ -302,12 +302,18 @@ fn campaigns_first(orphan: &LeaderlessGroup, remote_logs: &[Arc<BTreeMap<Replica
     });
     let partition = orphan.partition;
     let own = orphan.replica;
-    orphan.others.iter().all(|(replica, _)| {
-        let reported = remote_logs.iter().find_map(|reported| reported.get(replica));
-        reported.is_some_and(|other| {
-            local > *other || (local == *other && tie_break(partition, own) < tie_break(partition, *replica))
-        })
-    })
+    let reported = orphan.others.iter().filter_map(|(replica, _)| {
+        let other = remote_logs.iter().find_map(|reported| reported.get(replica))?;
+        Some((*replica, *other))
+    });
+    let reported: Vec<(ReplicaId, LastLogId)> = reported.collect();
+    let is_behind = |(replica, other): &(ReplicaId, LastLogId)| {
+        local > *other || (local == *other && tie_break(partition, own) < tie_break(partition, *replica))
+    };
+    // The group also has this replica and the dead leader.
+    let voters = orphan.others.len() + 2;
+    let is_enough = reported.len() == orphan.others.len() || 2 * (reported.len() + 1) > voters;
+    is_enough && reported.iter().all(is_behind)
 }
 
 /// Orders replicas with equal logs. The order varies by partition, so that a dead node's leaderships spread

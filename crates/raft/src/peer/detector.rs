@@ -75,6 +75,8 @@ pub struct PeerStatus {
     pub version: u32,
     /// Milliseconds since anything was last received from it.
     pub last_contact_age_ms: Option<u64>,
+    /// Like `last_contact_age_ms`, but since this node began to expect messages if there has been none.
+    pub silent_ms: u64,
     /// Why it is considered silent or dead. Empty if it is alive.
     pub suspicion: String,
     /// Number of quick election rounds that its suspected failures triggered.
@@ -112,6 +114,7 @@ struct Diagnostics {
 pub struct FailureDetector {
     node: NodeId,
     clock: Arc<dyn Clock>,
+    created_ms: u64,
     /// Time of the last contact in milliseconds, plus one. 0 means never.
     last_contact_ms: AtomicU64,
     connection_state: watch::Sender<ConnectionState>,
@@ -130,6 +133,7 @@ impl FailureDetector {
     ) -> FailureDetector {
         FailureDetector {
             node,
+            created_ms: clock.now_ms(),
             clock,
             last_contact_ms: AtomicU64::new(0),
             connection_state: watch::Sender::new(ConnectionState::Never),
@@ -300,13 +304,16 @@ impl FailureDetector {
             }
         };
         let notes = self.diagnostics.lock();
+        let last_contact_age_ms = idle.map(|idle| idle.as_millis() as u64);
         PeerStatus {
             node: self.node,
             address,
             state,
             boot,
             version: notes.version,
-            last_contact_age_ms: idle.map(|idle| idle.as_millis() as u64),
+            last_contact_age_ms,
+            silent_ms: last_contact_age_ms
+                .unwrap_or_else(|| self.clock.now_ms().saturating_sub(self.created_ms)),
             suspicion: self.suspicion(state, &notes),
             quick_elections: self.quick_rounds.load(Ordering::Relaxed),
             quick_groups: self.quick_groups.load(Ordering::Relaxed),

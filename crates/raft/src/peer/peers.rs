@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use proto::peer::{Frame, Hello, Kind, Lane as LaneKind};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use types::{NodeId, PartitionId, ReplicaId};
+use types::{ClusterId, NodeId, PartitionId, ReplicaId};
 
 use super::cluster_clock::ClusterClock;
 use super::counters::{Counters, PeersStats};
@@ -38,6 +38,19 @@ const REFUSALS_KEPT: usize = 32;
 /// Number of failure events by which a slow subscriber may lag.
 const EVENT_CAPACITY: usize = 64;
 
+/// A member of another cluster that has dialed this node, because its map has a peer at this address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForeignPeer {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Its peer address.
+    pub address: String,
+    /// The node that it expected here.
+    pub expected: NodeId,
+    /// The monotonic time of the call, in milliseconds.
+    pub at_ms: u64,
+}
+
 /// State shared by the tasks of all lanes.
 pub(super) struct Shared {
     pub(super) identity: LocalIdentity,
@@ -54,6 +67,7 @@ pub(super) struct Shared {
     removed: RwLock<BTreeSet<NodeId>>,
     pub(super) events: broadcast::Sender<DeadEvidence>,
     fatal: watch::Sender<Option<String>>,
+    foreign: watch::Sender<Option<ForeignPeer>>,
     refusals: Mutex<VecDeque<(u64, String)>>,
 }
 
@@ -65,7 +79,16 @@ impl Shared {
 
     /// Checks an incoming hello.
     pub(super) fn admit(&self, hello: &Hello, lane: LaneKind) -> Result<IncomingLane, Refusal> {
-        handshake::check_cluster(hello, &self.identity, false)?;
+        handshake::check_cluster(hello, &self.identity, false).inspect_err(|refusal| {
+            if refusal.kind == RefusalKind::ForeignCluster {
+                self.foreign.send_replace(Some(ForeignPeer {
+                    cluster: ClusterId(hello.cluster_id),
+                    address: hello.peer_address.clone(),
+                    expected: NodeId(hello.to_node),
+                    at_ms: self.env.clock.now_ms(),
+                }));
+            }
+        })?;
         self.sender_of(hello)?.admit(hello, lane)
     }
 
@@ -184,6 +207,7 @@ impl Peers {
             removed: RwLock::default(),
             events: broadcast::Sender::new(EVENT_CAPACITY),
             fatal: watch::Sender::new(None),
+            foreign: watch::Sender::new(None),
             refusals: Mutex::default(),
         });
         tokio::spawn(pings::run_keepalive(shared.clone()));
@@ -320,6 +344,11 @@ impl Peers {
     /// exit.
     pub fn fatal_refusal(&self) -> watch::Receiver<Option<String>> {
         self.shared.fatal.subscribe()
+    }
+
+    /// The last member of another cluster that has tried to open a lane to this node.
+    pub fn foreign_peer(&self) -> watch::Receiver<Option<ForeignPeer>> {
+        self.shared.foreign.subscribe()
     }
 
     /// The transport's counters.

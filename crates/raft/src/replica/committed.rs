@@ -1,8 +1,9 @@
-//! Reads a replica's committed entries, for the log archive.
+//! Reads a replica's entries: the committed ones for the log archive, and the last ones for a recovery.
 
 use std::io;
 
 use bytes::Bytes;
+use openraft::async_runtime::watch::WatchReceiver;
 use proto::peer;
 
 use super::Replica;
@@ -27,7 +28,35 @@ pub struct CommittedLog {
     pub last: u64,
 }
 
+/// The end of a log, whether it is committed or not.
+#[derive(Debug, Clone)]
+pub struct LogTail {
+    /// The entries that hold commands.
+    pub batches: Vec<CommittedBatch>,
+    /// The id of the replica's last entry of any kind, even if that is not in the tail.
+    pub last: Option<peer::LogId>,
+}
+
 impl Replica {
+    /// Reads all entries after index `after`, which must have been applied. Blocks.
+    pub fn read_tail(&self, after: u64) -> io::Result<LogTail> {
+        let group = self.group();
+        let last = group.raft.data_metrics().borrow_watched().last_log;
+        let end = last.map_or(0, |last| last.index + 1);
+        let mut next = after + 1;
+        let mut batches = Vec::new();
+        while next < end {
+            let read = self.read_committed(next - 1, end - 1, usize::MAX)?;
+            let read = read.ok_or_else(|| io::Error::other(format!("the log has no entry {next}")))?;
+            next = read.last + 1;
+            batches.extend(read.batches);
+        }
+        Ok(LogTail {
+            batches,
+            last: last.as_ref().map(log_id_to_proto),
+        })
+    }
+
     /// Reads the entries after `after` up to `last`, which must have been applied, or until `max_bytes` are reached.
     /// Returns `None` if the log lacks the first of them. Blocks.
     pub fn read_committed(

@@ -27,6 +27,8 @@ pub struct ReplicaStatus {
     pub is_joint: bool,
     /// The voter sets that each need a majority: one normally, two during joint consensus.
     pub quorums: Vec<Vec<ReplicaId>>,
+    /// Like `quorums`, for the last committed configuration. Followers may not know a later one yet.
+    pub committed_quorums: Vec<Vec<ReplicaId>>,
     /// The match index of each replica. Only set on the leader.
     pub matched: BTreeMap<ReplicaId, u64>,
     /// Commands waiting to be proposed.

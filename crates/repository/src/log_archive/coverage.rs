@@ -93,14 +93,28 @@ impl LogArchive {
 
     /// The last time to which `set` can be continued. It is before the set if there is none. `owners` are the meta
     /// partition and those that have slots in the set.
-    pub fn covered_until_ms(&self, set: &SetManifest, mut owners: BTreeSet<PartitionId>) -> u64 {
-        let mut reaches = BTreeMap::new();
+    pub fn covered_until_ms(&self, set: &SetManifest, owners: BTreeSet<PartitionId>) -> u64 {
+        self.covered_ignoring(set, owners, &BTreeSet::new())
+    }
+
+    /// The time until which a partition's snapshot in `set` can be continued, or 0.
+    pub fn reach_ms(&self, set: &SetManifest, partition: PartitionId) -> u64 {
+        if set.lacks(partition) {
+            return 0;
+        }
+        self.chain(set, partition).until_ms()
+    }
+
+    /// Like [`LogArchive::covered_until_ms`], as if the logs of the `ignored` partitions had no end.
+    pub fn covered_ignoring(
+        &self,
+        set: &SetManifest,
+        mut owners: BTreeSet<PartitionId>,
+        ignored: &BTreeSet<PartitionId>,
+    ) -> u64 {
+        let mut reaches: BTreeMap<PartitionId, u64> = ignored.iter().map(|id| (*id, u64::MAX)).collect();
         let mut reach_of_all = |owners: &BTreeSet<PartitionId>| {
-            let reach = |id: &PartitionId| {
-                *reaches
-                    .entry(*id)
-                    .or_insert_with(|| self.chain(set, *id).until_ms())
-            };
+            let reach = |id: &PartitionId| *reaches.entry(*id).or_insert_with(|| self.reach_ms(set, *id));
             owners.iter().map(reach).min().unwrap_or(0)
         };
         let mut until_ms = reach_of_all(&owners);
@@ -130,7 +144,12 @@ impl LogArchive {
             None if latest_ms < set.created_wall_ms => u64::MAX,
             None => 0,
         };
-        let index = sets.iter().map(first_needed).min().unwrap_or(0);
+        let index = sets
+            .iter()
+            .filter(|set| !set.lacks(partition))
+            .map(first_needed)
+            .min()
+            .unwrap_or(0);
         &all[..all.len() - self.since(partition, index).len()]
     }
 }

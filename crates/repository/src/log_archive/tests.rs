@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
+use types::NodeId;
 
 use super::*;
 use crate::config::Config;
@@ -141,4 +142,93 @@ async fn trimming_keeps_what_follows_any_set_and_renamed_segments_are_refused() 
     store.copy(&paths[0], &paths[1]).await.unwrap();
     let error = repository.segment(partition, old).await.unwrap_err();
     assert!(matches!(error.cause, Cause::Corrupt(_)), "{error}");
+}
+
+fn in_memory() -> (Arc<InMemory>, Repository) {
+    let store = Arc::new(InMemory::new());
+    let repository = Repository::with_store(
+        store.clone(),
+        &Config::default(),
+        CLUSTER,
+        &env::Env::production(),
+    );
+    (store, repository)
+}
+
+fn marks(all: &[(u32, u64, i64)]) -> Marks {
+    let mark = |&(partition, index, until_s): &(u32, u64, i64)| {
+        let until_ms = at(until_s);
+        (PartitionId(partition), Mark { index, until_ms })
+    };
+    all.iter().map(mark).collect()
+}
+
+#[tokio::test]
+async fn shared_marks_extend_only_the_chains_that_reach_them() {
+    let (store, repository) = in_memory();
+    for partition in 1..=3 {
+        let written = repository.put_segment(PartitionId(partition), id(5, 20, -3, 5), Segment::default());
+        written.await.unwrap();
+    }
+    let first = marks(&[(1, 20, 50), (2, 20, 70), (3, 21, 90)]);
+    repository.put_marks(NodeId(1), &first).await.unwrap();
+    repository
+        .put_marks(NodeId(2), &marks(&[(1, 20, 60)]))
+        .await
+        .unwrap();
+    let set = set(&[(1, 10), (2, 10), (3, 10)]);
+    let reaches = async || {
+        let archive = repository.log_archive(Some(&set)).await.unwrap();
+        [1, 2, 3].map(|id| archive.reach_ms(&set, PartitionId(id)))
+    };
+    assert_eq!(reaches().await, [at(60), at(70), at(5)]);
+    assert_eq!(repository.trim_log_archive(&[&set]).await.unwrap(), []);
+
+    let kept = PartitionId(2);
+    repository.keep_mark(kept, first[&kept]).await.unwrap();
+    store
+        .put(&repository.log_path("marks", 1), "junk".into())
+        .await
+        .unwrap();
+    assert_eq!(reaches().await, [at(60), at(70), at(5)]);
+}
+
+#[tokio::test]
+async fn requests_to_check_an_idle_archive_do_not_depend_on_its_partitions() {
+    let requests = async |partitions: u32| {
+        let (_, repository) = in_memory();
+        for partition in 0..partitions {
+            let written =
+                repository.put_segment(PartitionId(partition), id(5, 10, -3, -1), Segment::default());
+            written.await.unwrap();
+        }
+        let idle: Vec<_> = (0..partitions).map(|id| (id, 10, 600)).collect();
+        repository.put_marks(NodeId(1), &marks(&idle)).await.unwrap();
+        let set = set(&(0..partitions).map(|id| (id, 10)).collect::<Vec<_>>());
+        let before = repository.counts().requests;
+        let archive = repository
+            .log_archive_until(&set, at(590)..=at(610))
+            .await
+            .unwrap();
+        let owners = (0..partitions).map(PartitionId).collect();
+        assert_eq!(archive.covered_until_ms(&set, owners), at(600));
+        repository.counts().requests - before
+    };
+    assert_eq!((requests(2).await, requests(200).await), (4, 4));
+}
+
+#[test]
+fn partial_set_covers_only_its_own_partitions_and_leaves_the_log_of_the_others() {
+    let log = [id(0, 9, -9, -5), id(9, 20, -4, -2)];
+    let archive = archive(&[(0, &[id(10, 20, 1, 60)]), (1, &log)]);
+    let partial = SetManifest {
+        missing_partitions: vec![1],
+        ..set(&[(0, 10)])
+    };
+    let lost = PartitionId(1);
+    let owners = BTreeSet::from([PartitionId::META, lost]);
+    assert_eq!(archive.covered_until_ms(&partial, owners.clone()), 0);
+    assert_eq!(archive.covered_ignoring(&partial, owners, &[lost].into()), at(60));
+    assert_eq!(archive.obsolete(lost, &[&partial]), []);
+    assert_eq!(archive.obsolete(lost, &[&partial, &set(&[(1, 10)])]).len(), 1);
 }

@@ -238,6 +238,36 @@ async fn retired_partition_keeps_only_the_snapshots_of_sets() {
     assert_eq!((ids(1).await, ids(2).await.len()), (vec![in_set], 1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn partial_sets_leave_the_last_complete_one_and_its_snapshots() {
+    let world = World::memory().await;
+    let (repository, scheduler) = without_grace(&world);
+    let repository = repository.with_retention(Retention { last: 1, age_ms: 0 });
+    for number in 1..=3 {
+        let upload = upload(1, number, &[("1.sst", content(number))]);
+        publish(&repository, &upload, &scheduler)
+            .await
+            .expect("published");
+        let newest = repository.snapshot_ids(PartitionId(1)).await.expect("listed")[0];
+        let set = SetManifest {
+            cluster: CLUSTER.0,
+            number,
+            snapshots: vec![SetMember::new(&newest, 0)],
+            missing_partitions: if number == 1 { Vec::new() } else { vec![2] },
+            ..SetManifest::default()
+        };
+        repository.publish_set(&set, None).await.expect("published");
+    }
+    for _ in 0..2 {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        repository.sweep(&BTreeSet::new()).await.expect("swept");
+    }
+    let sets = repository.sets().await.expect("listed");
+    assert_eq!(sets.iter().map(|set| set.id.number).collect::<Vec<_>>(), [3, 1]);
+    let snapshots = repository.snapshot_ids(PartitionId(1)).await.expect("listed");
+    assert_eq!(snapshots.iter().map(|id| id.index).collect::<Vec<_>>(), [3, 1]);
+}
+
 /// Writes a condemned list and nothing else, like a sweep that crashes after step 1.
 pub(crate) async fn condemn(repository: &Repository, owner: MarkerOwner, name: Path) {
     let sweep = Sweep {

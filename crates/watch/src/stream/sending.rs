@@ -32,7 +32,7 @@ const MAX_CHUNK_BYTES: usize = 64 * 1024;
 impl WatchStream {
     pub(super) fn frame(&self, id: i64, revision: i64) -> WatchFrame {
         let (cluster_id, member_id) = self.source.identity();
-        let raft_term = self.source.term(self.source.location(&self.space).partition);
+        let raft_term = self.source.term(self.source.location(&self.space));
         let header = PbResponseHeader {
             cluster_id,
             member_id,

@@ -358,7 +358,7 @@ impl WatchSource for Model {
         Ok(responses)
     }
 
-    fn term(&self, _: PartitionId) -> u64 {
+    fn term(&self, _: machine::record::meta::Location) -> u64 {
         1
     }
 
@@ -400,7 +400,7 @@ impl WatchSource for RemoteNode {
         Err(ServerError::UnknownPartition { partition })
     }
 
-    fn term(&self, _: PartitionId) -> u64 {
+    fn term(&self, _: machine::record::meta::Location) -> u64 {
         1
     }
 

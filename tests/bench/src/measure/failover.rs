@@ -1,6 +1,7 @@
-//! The write outage when a node that leads partitions is killed, frozen or stopped gracefully. There is one
-//! writer per namespace. All writers connect to the surviving nodes, so gaps come from leader changes and not
-//! from reconnecting. Disk stalls block writes regardless of the leader and are reported separately.
+//! The write outage when a node that leads partitions is killed, frozen or stopped gracefully, or when two of
+//! five are killed together. There is one writer per namespace. All writers connect to the surviving nodes, so
+//! gaps come from leader changes and not from reconnecting. Disk stalls block writes regardless of the leader and
+//! are reported separately.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -35,8 +36,6 @@ const BASELINE_WINDOW: Duration = Duration::from_secs(2);
 const PROFILE_WINDOW: Duration = Duration::from_millis(400);
 /// Trials of each event.
 const TRIALS: usize = 3;
-/// Index of the target node.
-const VICTIM: usize = 1;
 
 /// What happens to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -47,6 +46,34 @@ pub enum Event {
     CutOff,
     /// SIGTERM: graceful shutdown.
     Stopped,
+    /// kill -9 of two nodes at once, in a cluster with five voters.
+    TwoKilled,
+}
+
+impl Event {
+    async fn start_cluster(self, options: &Options) -> anyhow::Result<System> {
+        if self == Event::TwoKilled {
+            return System::start_with_five_voters(options).await;
+        }
+        System::start(options, DEFAULT_CLUSTER).await
+    }
+
+    /// Indexes of the target nodes. Of five nodes, not all lead a partition with writers.
+    async fn victims(self, system: &System) -> anyhow::Result<Vec<usize>> {
+        if self != Event::TwoKilled {
+            return Ok(vec![1]);
+        }
+        let all = partitions(&system.endpoints[0]).await?;
+        let led_by = |index: &usize| {
+            let led = all
+                .iter()
+                .filter(|partition| partition.leader_node as usize == index + 1);
+            led.map(|partition| partition.namespaces.len()).sum::<usize>()
+        };
+        let mut indexes: Vec<usize> = (0..system.pids.len()).collect();
+        indexes.sort_by_key(led_by);
+        Ok(indexes.into_iter().rev().take(2).collect())
+    }
 }
 
 /// Completion times of one writer's successful and failed requests.
@@ -72,13 +99,13 @@ struct Gaps {
 /// Runs several trials of each event.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut rows = Vec::new();
-    let events = [Event::Killed, Event::CutOff, Event::Stopped];
+    let events = [Event::Killed, Event::CutOff, Event::Stopped, Event::TwoKilled];
     let selected = |event: &Event| options.event.is_empty() || options.event.contains(event);
     for event in events.into_iter().filter(selected) {
         let mut gaps = Gaps::default();
         for trial in 1..=TRIALS {
             progress(format!("failover: {event:?}, trial {trial} of {TRIALS}"));
-            let system = System::start(options, DEFAULT_CLUSTER).await?;
+            let system = event.start_cluster(options).await?;
             let disk = DiskMonitor::watch(&options.data_dir)?;
             let trial = one_trial(options, &system, event).await?;
             collect_gaps(&trial, &disk.finish()?, &mut gaps)?;
@@ -89,7 +116,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     }
     let note = format!(
         "{NAMESPACES} writers, one per namespace, write to a default cluster through the two \
-         surviving nodes, with {TRIALS} trials per event. Each figure is based on a writer's longest gap \
+         surviving nodes, with {TRIALS} trials per event. For two of five, the cluster has five voters, and the \
+         nodes that lead the most namespaces are killed. Each figure is based on a writer's longest gap \
          between two responses around the event, including its own 5 ms delay. SIGSTOP leaves the node's \
          connections open but unresponsive. A disk stall is a concurrent one-block write and sync that \
          takes more than {} ms; the cause may be the nodes or other guests of the machine. Command: `make \
@@ -106,7 +134,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
 /// The observations of one trial.
 struct Trial {
     namespaces: Vec<Namespace>,
-    /// Partitions that the victim led.
+    /// Partitions that the victims led.
     led_partitions: BTreeSet<u32>,
     /// One entry per namespace.
     writers: Vec<Rc<RefCell<WriterLog>>>,
@@ -116,11 +144,12 @@ struct Trial {
 
 async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::Result<Trial> {
     let namespaces = create_namespaces(system, NAMESPACES).await?;
+    let victims = event.victims(system).await?;
     let survivors: Vec<String> = system
         .endpoints
         .iter()
         .enumerate()
-        .filter(|(index, _)| *index != VICTIM)
+        .filter(|(index, _)| !victims.contains(index))
         .map(|(_, e)| e.clone())
         .collect();
     let connections = connect(&survivors, CONNECTIONS).await?;
@@ -133,9 +162,9 @@ async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::
         all.push(observed.clone());
         local.spawn_local(writer(connection, observed, ends));
     }
-    let pid = system.pids[VICTIM];
+    let pids: Vec<u32> = victims.iter().map(|index| system.pids[*index]).collect();
     let (event_at, led, recording) = local
-        .run_until(async move {
+        .run_until(async {
             tokio::time::sleep(BEFORE - PROFILE_WINDOW / 2).await;
             let name = format!("a leader is {event:?}").to_lowercase();
             // Profile only the surviving nodes: perf fails if a process exits before it has attached.
@@ -143,26 +172,27 @@ async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::
                 .pids
                 .iter()
                 .copied()
-                .filter(|other| *other != pid)
+                .filter(|other| !pids.contains(other))
                 .collect();
             let recording = profile::record(options.profile.as_deref(), &name, &others, PROFILE_WINDOW)?;
             tokio::time::sleep(PROFILE_WINDOW / 2).await;
             // Query the leaders as late as possible, because a new cluster is still balancing them.
-            let led = led_by_victim(&survivors[0]).await?;
+            let led = led_by_victims(&survivors[0], &victims).await?;
             let event_at = Instant::now();
             let signal = match event {
-                Event::Killed => Signal::KILL,
+                Event::Killed | Event::TwoKilled => Signal::KILL,
                 Event::CutOff => Signal::STOP,
                 Event::Stopped => Signal::TERM,
             };
-            process::signal(pid, signal)?;
+            pids.iter().try_for_each(|pid| process::signal(*pid, signal))?;
             anyhow::Ok((event_at, led, recording))
         })
         .await?;
     local.await;
     profile::finish(recording)?;
     if event == Event::CutOff {
-        process::signal(pid, Signal::CONT)?;
+        pids.iter()
+            .try_for_each(|pid| process::signal(*pid, Signal::CONT))?;
     }
     Ok(Trial {
         namespaces,
@@ -173,12 +203,14 @@ async fn one_trial(options: &Options, system: &System, event: Event) -> anyhow::
     })
 }
 
-/// Partitions that the victim leads.
-async fn led_by_victim(endpoint: &str) -> anyhow::Result<BTreeSet<u32>> {
+/// Partitions that the victims lead.
+async fn led_by_victims(endpoint: &str, victims: &[usize]) -> anyhow::Result<BTreeSet<u32>> {
     let all = partitions(endpoint).await?;
-    let led = all
-        .iter()
-        .filter(|partition| partition.leader_node as usize == VICTIM + 1);
+    let led = all.iter().filter(|partition| {
+        victims
+            .iter()
+            .any(|index| partition.leader_node as usize == index + 1)
+    });
     Ok(led.map(|partition| partition.id).collect())
 }
 
@@ -264,6 +296,7 @@ fn disk_rows(event: Event, gaps: &Gaps) -> [Row; 2] {
         Event::Killed => "kill -9",
         Event::CutOff => "SIGSTOP",
         Event::Stopped => "graceful stop",
+        Event::TwoKilled => "two of five killed",
     };
     let max_row =
         |label: &str, ms: &[f64]| row(&format!("{event}, {label}"), "ms", largest(ms), Target::None);
@@ -287,6 +320,21 @@ fn rows_of(event: Event, gaps: &Gaps) -> Vec<Row> {
             row("kill -9, led partitions, max", "ms", max, Target::AtMost(150.0)),
             row("kill -9, other partitions, max", "ms", others, Target::None),
             row("kill -9, failed requests", "", gaps.failed as f64, Target::None),
+        ],
+        Event::TwoKilled => vec![
+            row("two of five killed, led partitions, p50", "ms", p50, Target::None),
+            row(
+                "two of five killed, all partitions, max",
+                "ms",
+                max.max(others),
+                Target::AtMost(1000.0),
+            ),
+            row(
+                "two of five killed, failed requests",
+                "",
+                gaps.failed as f64,
+                Target::None,
+            ),
         ],
         Event::CutOff => vec![
             row("SIGSTOP, led partitions, p50", "ms", p50, Target::None),

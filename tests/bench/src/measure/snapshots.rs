@@ -6,6 +6,7 @@ mod copy;
 mod memory;
 pub mod moves;
 pub mod permits;
+pub mod rebuild;
 pub mod replica;
 pub mod typical;
 
@@ -83,7 +84,10 @@ async fn compact_history(system: &System) -> anyhow::Result<()> {
     let put = connection.put(load::key(0), Vec::new()).await?;
     // Go one revision past the point that automatic compaction may already have reached.
     let revision = put.header.context("no header")?.revision - RETAINED_REVISIONS + 1;
-    let removed = connection.compact(revision.max(1)).await;
+    if revision < 1 {
+        return Ok(());
+    }
+    let removed = connection.compact(revision).await;
     removed.context("compact history").map(drop)
 }
 

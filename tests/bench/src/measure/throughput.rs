@@ -271,7 +271,7 @@ fn format_medians(runs: &[Run]) -> String {
 
 /// Rotates the endpoints so that the leader of the loaded namespace comes first. Otherwise single-client
 /// results would depend on which node happens to lead.
-async fn leader_first(system: &System, kind: Kind) -> anyhow::Result<Vec<String>> {
+pub(super) async fn leader_first(system: &System, kind: Kind) -> anyhow::Result<Vec<String>> {
     let mut endpoints = system.endpoints.clone();
     let leader = match kind {
         Kind::Ceiling => 0,

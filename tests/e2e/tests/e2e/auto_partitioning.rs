@@ -62,10 +62,11 @@ async fn large_partition_is_split_once_that_is_turned_on_and_an_outgrown_one_is_
 
     fill(&cluster, "alpha", 1_200_000).await?;
     until("status has a notice", TIMEOUT, || async {
-        Ok(cli.json("status")?["notices"]
-            .to_string()
-            .contains("has outgrown partition")
-            .then_some(()))
+        let notices = cli.json("status")?["notices"].to_string();
+        Ok(
+            (notices.contains("has outgrown partition") && notices.contains("namespace alpha has"))
+                .then_some(()),
+        )
     })
     .await?;
     until("the namespace is named", TIMEOUT, || async {

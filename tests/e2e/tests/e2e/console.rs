@@ -357,6 +357,53 @@ async fn streams_are_limited_and_do_not_delay_a_shutdown() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_cluster_page_shows_what_is_survivable_by_zone_and_marks_a_lost_node() -> Result<()> {
+    let mut cluster = start(&[r#"node.zone="b""#, r#"node.zone="c""#]).await?;
+    let browser = Browser::new(&cluster, 0);
+    let parts = [
+        "survives the loss of any 1 node.",
+        "No zone",
+        "Zone b",
+        "set node.zone on node 1",
+    ];
+    let page = wait_for_page(&browser, "/console/cluster", &parts).await?;
+    assert!(
+        !page.contains("may fail") && !page.contains("lost</span>"),
+        "{page}"
+    );
+
+    cluster.stop(0).await?;
+    cluster.nodes[0]
+        .extra_args
+        .extend(["--zone", "d"].map(str::to_owned));
+    cluster.start_node(0)?;
+    let page = wait_for_page(&browser, "/console/cluster", &["any 1 node, or of any zone."]).await?;
+    let order = [
+        "Zone b",
+        r#"id="node-2""#,
+        "Zone c",
+        r#"id="node-3""#,
+        "Zone d",
+        r#"id="node-1""#,
+    ];
+    let order = order.map(|part| page.find(part));
+    assert!(order[0].is_some() && order.is_sorted(), "{page}");
+
+    native::client(&cluster)?
+        .set_replication(None, Some(5000))
+        .await?;
+    cluster.kill(2)?;
+    let parts = [
+        "survives no further failure.",
+        "cannot be lost",
+        "</span>lost</span>",
+        "--replaces 3",
+    ];
+    wait_for_page(&browser, "/console/cluster", &parts).await?;
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_controller_without_quorum_says_so_and_shows_which_nodes_are_down() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
     let browser = Browser::new(&cluster, 0);

@@ -120,11 +120,19 @@ async fn corruption_found_by_the_scrub_is_rebuilt() -> Result<()> {
 /// the number of `DataLoss` errors.
 async fn read_all(cluster: &Cluster, position: usize) -> Result<usize> {
     // The replica is briefly unavailable while it is replaced.
-    let mut client = cluster.retrying_client(position).await?;
+    let client = cluster.retrying_client(position).await?;
     let mut errors = 0;
     for n in 0..500 {
-        let stale = GetOptions::new().with_serializable();
-        match client.get(format!("k{n}"), Some(stale)).await {
+        // The replacement serves earlier revisions while it applies its log. All keys exist from revision 501.
+        let read = until("the replica has applied the writes", TIMEOUT, || async {
+            let stale = GetOptions::new().with_serializable();
+            let read = client.clone().get(format!("k{n}"), Some(stale)).await;
+            let header = read.as_ref().ok().and_then(|found| found.header());
+            Ok(header
+                .is_none_or(|header| header.revision() > 500)
+                .then_some(read))
+        });
+        match read.await? {
             Ok(found) => ensure!(found.kvs()[0].value() == value(n), "k{n} has a corrupt value"),
             Err(Error::GRpcStatus(status)) if status.code() == Code::DataLoss => errors += 1,
             Err(other) => bail!("k{n}: {other:?}"),

@@ -167,6 +167,8 @@ async fn gateway_passes_the_middleware_and_rejects_bad_input() -> Result<()> {
     let mut cluster = Cluster::start(1, 1).await?;
     let node = &cluster.nodes[0].client.clone();
     cluster.holdfast(0, &["namespaces", "create", "team"])?;
+    let (_, empty) = post(node, "/v3/maintenance/status", "{}", &[]).await?;
+    assert_eq!(empty[0]["dbSize"], "1");
     let large = json!({"key": "YQ==", "value": "QUJD".repeat(400_000)});
     let headers = [
         ("grpc-metadata-holdfast-namespace", "team"),
@@ -219,6 +221,13 @@ async fn gateway_passes_the_middleware_and_rejects_bad_input() -> Result<()> {
             ("holdfast-namespace", "none"),
             404,
             "grpc_code",
+        ),
+        (
+            "/v3/watch",
+            "{}",
+            ("holdfast-namespace", "none"),
+            404,
+            r#""code":5"#,
         ),
         ("/v3/watch", "x", ("a", "b"), 400, "JSON object"),
         ("/v3/kv/put", r#"{"key":"!"}"#, ("a", "b"), 400, "base64"),
@@ -279,16 +288,26 @@ pub fn metric(address: &str, series: &str) -> Result<f64> {
 async fn health_and_metrics_follow_the_cluster() -> Result<()> {
     let mut cluster = Cluster::start_with(&["limits.request_timeout_ms=1000"], Vec::new(), 1).await?;
     let node = &cluster.nodes[0].client.clone();
-    let version = r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"}"#;
+    let version = r#"{"etcdserver":"3.6.11","etcdcluster":"3.6.0","storage":"3.6.0"}"#;
     assert_eq!(http::get(node, "/version")?, (200, version.to_owned()));
     until("the node is healthy and has a key", TIMEOUT, || async {
-        for path in ["/health", "/livez", "/readyz", "/readyz/linearizable_read"] {
+        for path in [
+            "/health",
+            "/livez",
+            "/readyz",
+            "/readyz/linearizable_read",
+            "/readyz/non_learner",
+        ] {
             ensure!(http::get(node, path)?.0 == 200, "{path}");
         }
         ensure!(post(node, "/v3/kv/put", r#"{"key":"YQ=="}"#, &[]).await?.0 == 200);
         Ok((metric(node, "etcd_server_has_leader")? == 1.0).then_some(()))
     })
     .await?;
+    let status = &post(node, "/v3/maintenance/status", "{}", &[]).await?.1[0];
+    assert_eq!(status["version"], "3.6.11");
+    assert_eq!(status["storageVersion"], "3.6.0");
+    assert_eq!(status["downgradeInfo"], json!({}));
     post(node, "/v3/kv/range", "{}", &[]).await?;
     let failed_range = r#"grpc_server_handled_total{grpc_code="InvalidArgument",grpc_method="Range""#;
     for series in [

@@ -14,6 +14,9 @@ use holdfast_client::{Options, connect_kv};
 
 use crate::snapshot_commands::backdate;
 
+mod cost;
+mod lost_quorum;
+
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ARCHIVE: [&str; 2] = ["snapshots.archive=true", "snapshots.archive_interval_ms=200"];
 
@@ -157,6 +160,19 @@ async fn namespace_and_cluster_are_restored_to_times_and_revisions_across_moves(
         )?;
     }
 
+    // The only set is older than the namespace.
+    let dry_run = format!("restore --from {} --dry-run --to", cluster.repository());
+    cli.check_output(
+        &format!("{dry_run} {}", points[0].0),
+        &["team, created after the set"],
+    )?;
+    assert!(
+        !cli.check(&format!("{dry_run} {without_team}"), 0, &["default"])?
+            .contains("team")
+    );
+    let before_team = format!("restore -n team --as refused --dry-run --to {without_team}");
+    cli.check(&before_team, 1, &["namespace 'team' at"])?;
+
     let second = restore_cluster(&cli, &cluster, &format!("--to {}", points[1].0)).await?;
     assert_eq!(keys(&second, "team").await?, "a b");
     assert_eq!(keys(&second, "default").await?, "a b");
@@ -228,6 +244,32 @@ async fn meta_leader_that_does_not_archive_is_reported_and_another_node_takes_th
     cluster.add_node()?;
     mark(&cli).await?;
     cli.check_output("status", &["snapshots.archive is off on node 1"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archive_is_turned_on_one_controller_at_a_time_without_failing_the_health_check() -> Result<()> {
+    let mut cluster = Cluster::start(3, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    // Partition 1 has no replica on the first controller that archives.
+    cli.json("partition freeze")?;
+    cluster.add_node()?;
+    cluster.wait_admitted(4).await?;
+    cli.json("partition move 1 --from 1 --to 4")?;
+    for position in 0..4 {
+        cluster.stop(position).await?;
+        let settings = ARCHIVE.map(|setting| format!("--set={setting}"));
+        cluster.nodes[position].extra_args.extend(settings);
+        cluster.start_node(position)?;
+        let expected: &[&str] = match position {
+            0 => &["is off on node 2, 3, 4", "does not include 1 partitions yet"],
+            _ => &[],
+        };
+        until("the cluster is healthy", TIMEOUT, || async {
+            cli.check("status --check", 0, expected).map(Some)
+        })
+        .await?;
+    }
+    mark(&cli).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -192,7 +192,7 @@ async fn restored_cluster_has_the_snapshot_state_and_keeps_working() -> Result<(
 }
 
 /// The file of a partition's newest snapshot.
-fn newest(repository: &Path, partition: u32) -> Result<PathBuf> {
+pub(crate) fn newest(repository: &Path, partition: u32) -> Result<PathBuf> {
     let clusters = std::fs::read_dir(repository)?.collect::<std::io::Result<Vec<_>>>()?;
     let cluster = clusters.iter().find(|entry| entry.path().is_dir());
     let cluster = cluster.context("no cluster")?.path();
@@ -257,7 +257,7 @@ async fn failed_restore_names_the_cause_and_leaves_no_files() -> Result<()> {
 }
 
 /// The directory of a cluster's snapshot repository.
-fn repository_dir(cluster: &Cluster) -> PathBuf {
+pub(crate) fn repository_dir(cluster: &Cluster) -> PathBuf {
     cluster.dir.path().join("snapshots")
 }
 

@@ -223,3 +223,49 @@ async fn service_is_reconciled_in_its_new_partition_and_keeps_its_instances() ->
     cli.check("service delete web --yes --wait", 0, &["was deleted"])
         .map(drop)
 }
+
+/// Patroni takes a lower term for a stale member, and never uses that endpoint again.
+#[tokio::test(flavor = "multi_thread")]
+async fn reported_term_and_index_never_fall_when_a_namespace_moves() -> Result<()> {
+    let cluster = Cluster::start(3, 2).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    let native = e2e::native::client(&cluster)?;
+    let home = cli.json("namespace list")?["namespaces"][0]["partition"].clone();
+    let home = holdfast_client::PartitionId(number(&home)? as u32);
+    for node in [1, 2, 3, 1, 2, 3] {
+        e2e::native::transfer_leader(&native, home, holdfast_client::NodeId(node)).await?;
+    }
+    let mut client = cluster.retrying_client(1).await?;
+    let mut watch = client.watch("key", None).await?;
+    let mut highest_term = 0;
+    let mut highest_index = 0;
+    let merge = format!("partition merge 3 --into {home}");
+    for command in ["status", "namespace move default", &merge] {
+        cli.check(command, 0, &[])?;
+        let put = client.put("key", command, None).await?;
+        let get = client.get("key", None).await?;
+        let status = client.status().await?;
+        let event = loop {
+            let message = timeout(TIMEOUT, watch.message())
+                .await??
+                .context("the watch has ended")?;
+            if message
+                .events()
+                .iter()
+                .any(|event| event.kv().is_some_and(|pair| pair.value() == command.as_bytes()))
+            {
+                break message;
+            }
+        };
+        let headers = [put.header(), get.header(), status.header(), event.header()];
+        let terms = headers.map(|header| header.map_or(0, |header| header.raft_term()));
+        assert!(
+            terms.iter().all(|term| *term > highest_term),
+            "{command}: {terms:?} after {highest_term}"
+        );
+        assert!(status.raft_term() > highest_term && status.raft_applied_index() > highest_index);
+        highest_term = terms.into_iter().max().unwrap_or(0);
+        highest_index = status.raft_index();
+    }
+    Ok(())
+}

@@ -14,11 +14,15 @@ use machine::record::auth::{Entry, EntryKey, Update};
 use machine::record::key::UserRange;
 use machine::record::kv::KvRecord;
 use machine::record::meta::{
-    AddReplica, Alarm, Change, DeleteNamespace, LeaderPin, MoveReplica, Namespace, NodeRef, NodeState, Noop,
-    RaiseVersion, RemoveReplica, SetAlarm, SetFrozen, SetNodeState, SetVoter,
+    AddReplica, Alarm, Change, CommitAttempt, DeleteNamespace, LeaderPin, MoveChange, MoveCommand,
+    MoveReplica, Namespace, NodeRef, NodeState, Noop, Presence, RaiseVersion, RecoverPartition, Recovery,
+    RemoveReplica, ReplicaChange, ReplicaChanges, ReplicaStep, Replication, SetAlarm, SetFrozen,
+    SetNodeState, SetPresence, SetVoter, SetZone, SlotMap, SlotMove, StartAttempt,
 };
+use machine::record::slot_set::all_slots;
 use machine::record::state;
 use machine::{ApplyError, Command, LogPosition, MemView};
+use types::PartitionId;
 
 use super::fixture::{self, batch, change, command, partition_command, put};
 use crate::input::{decode, seed};
@@ -227,6 +231,73 @@ fn cluster_changes() -> Vec<Change> {
     ]
 }
 
+/// Changes that give up on node 2, and replace its replica.
+fn replication_changes() -> Vec<Change> {
+    let partition = 1;
+    let node = 2;
+    let steps = [
+        ReplicaChange::Move(MoveReplica {
+            partition,
+            generation: 0,
+            from: node,
+            to: 3,
+        }),
+        ReplicaChange::Add(AddReplica {
+            partition: 2,
+            generation: 1,
+            node: 3,
+            voter: true,
+        }),
+    ];
+    vec![
+        Change::SetZone(SetZone {
+            node,
+            zone: "z".into(),
+        }),
+        Change::SetPresence(SetPresence {
+            node,
+            presence: Presence::Lost as i32,
+        }),
+        Change::SetReplication(Replication {
+            voters: Some(5),
+            replace_after_ms: Some(5000),
+        }),
+        Change::ChangeReplicas(ReplicaChanges {
+            steps: steps.map(|step| ReplicaStep { change: Some(step) }).into(),
+        }),
+        Change::RemoveDestroyedNode(NodeRef { node }),
+    ]
+}
+
+/// Commands that recover partition 1 on node 3.
+fn recovery_commands() -> Vec<Command> {
+    let slots = SlotMap::spread(2);
+    let part = SlotMove {
+        slots: all_slots()
+            .filter(|slot| slots.partition_of(*slot) == Some(PartitionId(1)))
+            .collect(),
+        recovery: Some(Recovery {
+            node: 3,
+            ..Recovery::default()
+        }),
+        ..SlotMove::default()
+    };
+    let changes = [
+        MoveChange::Recover(RecoverPartition {
+            partition: 1,
+            generation: 0,
+            parts: vec![part],
+        }),
+        MoveChange::Start(StartAttempt { id: 1, founder: 3 }),
+        MoveChange::Commit(CommitAttempt {
+            epoch: 1,
+            verified_index: 1,
+        }),
+    ];
+    let to_command = |step| change(Change::Moves(MoveCommand { change: Some(step) }));
+    changes.map(to_command).into()
+}
+
 fn access_changes() -> [Change; 2] {
     let key = |namespace| EntryKey {
         class: 2,
@@ -258,6 +329,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let all: Vec<Command> = key_commands()
         .into_iter()
         .chain(cluster_changes().into_iter().map(change))
+        .chain(replication_changes().into_iter().map(change))
         .chain(access_changes().map(change))
         .chain(services::site_changes().map(change))
         .collect();
@@ -265,6 +337,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> = singles.collect();
     seeds.push(seed(1, &batch(all)));
     seeds.push(seed(1, &batch(restore_commands())));
+    seeds.push(seed(1, &batch(recovery_commands())));
     seeds.push(seed(1, &batch(delete_commands())));
     seeds.extend(fixture::history().iter().map(|batch| seed(0, batch)));
     seeds.extend(services::seeds());

@@ -46,7 +46,7 @@ pub fn partition_command(body: Body) -> Command {
 
 /// A change of the cluster's records.
 pub fn change(change: Change) -> Command {
-    partition_command(Body::Meta(MetaCommand { change: Some(change) }))
+    partition_command(Body::Meta(Box::new(MetaCommand { change: Some(change) })))
 }
 
 /// One log entry.

@@ -8,14 +8,16 @@ use workload::Client;
 use workload::client::REQUEST_TIMEOUT;
 
 use super::{ActiveFault, Fault, FaultTarget};
+use crate::survival;
 use crate::world::{CrashKind, World};
 use workload::random::RandomStream;
 
 /// How long to wait for a drain before requesting it again.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// The `moves` workload drains nodes, which leaves partitions with too few replicas to survive a loss.
-const EXCLUDED_WORKLOADS: &[&str] = &["moves"];
+/// The `moves` workload drains nodes, which leaves partitions with too few replicas to survive a loss. The other
+/// two destroy as many nodes as the cluster can bear.
+const EXCLUDED_WORKLOADS: &[&str] = &["moves", survival::NAME, survival::RECOVERY];
 
 /// Corrupts replica state or log entries on a node while it is down.
 pub struct OfflineCorruption;
@@ -86,16 +88,15 @@ impl Fault<World> for Wipe {
     fn inject(&self, world: &mut World, rng: &mut RandomStream) -> Option<ActiveFault<World>> {
         let target = victim(world, rng)?;
         let old = world.controllers[target].id();
-        // List the replicas on disk, since the process may not have opened all of them yet.
-        let held = world.disk(target).stores().list().unwrap_or_default();
-        world.record_data_loss(held.into_iter().map(|(_, replica)| replica).collect());
-        world.take_down(target, CrashKind::PowerLoss);
-        world.controllers[target].wipe();
+        world.destroy(target, CrashKind::PowerLoss);
         Some(ActiveFault {
             duration_ms: rng.between(1, 5000),
             text: format!("disk of node index {target} (node {old}) is wiped"),
             heal: Box::new(move |world| {
-                world.bring_up(target);
+                world.replace(target);
+                // The drain may begin before the replacement has joined.
+                world.operator.lock().is_idle = false;
+                world.operator.lock().removed.insert(old);
                 world.start_client(move |client| remove(client, old));
             }),
         })

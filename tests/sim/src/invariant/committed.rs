@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use types::{PartitionId, ReplicaId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{ClusterView, Invariant, OpenReplica};
+use super::{ClusterView, Invariant, OpenReplica, is_on_a_disk};
 
 /// The hashes of all entries committed so far.
 #[derive(Default)]
@@ -70,16 +70,7 @@ fn check_quorum_synced(
     data: &[u8],
 ) -> Result<(), String> {
     let status = &open.status;
-    // Search all disks: replica ids are unique, and a node with a wiped disk changes its node id during
-    // startup.
-    let on_a_disk = |replica: ReplicaId| {
-        view.hosts.iter().any(|host| {
-            let synced = host.disk.entry(replica, index, true);
-            synced.is_some_and(|synced| *synced == *data)
-                || host.disk.purged_synced(replica) >= index
-                || super::durable_index(host.disk, open.partition, replica) >= index
-        })
-    };
+    let on_a_disk = |replica| is_on_a_disk(view, open.partition, replica, index, |synced| synced == data);
     // A leader still counts the earlier acknowledgements of a replica that lost its data, until that replica
     // is replaced. The replacement has a new id and gets no such exemption.
     let holds = |replica: &&ReplicaId| view.lost.contains(*replica) || on_a_disk(**replica);

@@ -40,6 +40,8 @@ pub struct Members {
     pub all: Vec<Arc<Member>>,
     /// The number of partitions. Their ids start at 1.
     pub partitions: u32,
+    /// The number of voters that a partition starts with.
+    pub voters: usize,
     /// The number of replica ids allocated so far.
     pub replicas: std::sync::atomic::AtomicU64,
     /// The range of message latencies between a client and a node, in milliseconds.
@@ -100,6 +102,7 @@ impl Cluster {
         let members = Members {
             all,
             partitions: plan.partitions,
+            voters: plan.nodes.min(plan.layout.voters.into()) as usize,
             replicas: Default::default(),
             latency_ms: plan.latency_ms,
         };

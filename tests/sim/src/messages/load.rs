@@ -13,7 +13,7 @@ use machine::command::{
 use machine::outcome::CommandResult;
 use machine::query::{QueryKind as QueryBody, QueryResult};
 use machine::{Command, Query};
-use raft::{ProposeError, Replica};
+use raft::{ProposeError, ReadPoint, Replica};
 use types::{PartitionId, Slot};
 use workload::Client;
 use workload::record::parse_number;
@@ -24,6 +24,8 @@ use super::cluster::Members;
 
 /// The timeout of a proposal or a read.
 const TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long the client's own node waits for a write that another has committed.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of nodes that a request visits while following leader hints.
 const MAX_HOPS: usize = 3;
 /// etcd's compare target for values.
@@ -68,17 +70,37 @@ impl DirectClient {
     async fn send(&self, key: &str, request: &Request) -> Result<Response, ErrorOutcome> {
         let partition = partition_of(key, self.members.partitions);
         let mut at = self.node;
+        // A node's cache may know a leader that its replica has not heard of.
+        if self.client.once_in(4) {
+            at = self.client.any_node();
+        }
         for _ in 0..MAX_HOPS {
             let Some(replica) = self.members.replica(at, partition) else {
                 return Err(Outcome::Failed("the node has no replica of the partition".into()));
             };
             match replica.leader() {
-                _ if replica.is_leader() => return perform(&replica, key, request).await,
+                _ if replica.is_leader() => return self.perform_at(&replica, key, request).await,
                 Some((_, node)) => at = node.0 as usize - 1,
                 None => break,
             }
         }
         Err(Outcome::Failed("no known leader".into()))
+    }
+
+    /// Performs a request on the leader. As in a controller, the response to a write then advances the commit index of the
+    /// replica on the client's own node.
+    async fn perform_at(
+        &self,
+        leader: &Replica,
+        key: &str,
+        request: &Request,
+    ) -> Result<Response, ErrorOutcome> {
+        let (response, point) = perform(leader, key, request).await?;
+        if let Some((point, own)) = point.zip(self.members.replica(self.node, leader.partition())) {
+            // The write has succeeded, even if this replica is too far behind.
+            let _ = own.wait_committed(point, LOCAL_APPLY_TIMEOUT).await;
+        }
+        Ok(response)
     }
 }
 
@@ -100,10 +122,15 @@ impl RegisterTransport for DirectClient {
     }
 }
 
-async fn perform(replica: &Replica, key: &str, request: &Request) -> Result<Response, ErrorOutcome> {
+/// Returns the response and, for a write, the position of its entry.
+async fn perform(
+    replica: &Replica,
+    key: &str,
+    request: &Request,
+) -> Result<(Response, Option<ReadPoint>), ErrorOutcome> {
     let key = Bytes::from(key.to_owned());
     let body = match request {
-        Request::Read => return read(replica, key).await,
+        Request::Read => return Ok((read(replica, key).await?, None)),
         Request::Write(value) => Body::Put(put(key, *value)),
         Request::Delete => Body::DeleteRange(DeleteRangeRequest {
             key,
@@ -126,9 +153,14 @@ async fn perform(replica: &Replica, key: &str, request: &Request) -> Result<Resp
             ProposeError::Unknown(text) => Outcome::Unknown(text),
             error => Outcome::Failed(error.to_string()),
         })?;
+    let point = Some(ReadPoint {
+        term: proposed.term,
+        leader: proposed.leader,
+        index: proposed.index,
+    });
     match proposed.reply.result {
-        Some(CommandResult::Txn(txn)) => Ok(Response::Swapped(txn.succeeded)),
-        Some(CommandResult::Put(_) | CommandResult::Deleted(_)) => Ok(Response::Done),
+        Some(CommandResult::Txn(txn)) => Ok((Response::Swapped(txn.succeeded), point)),
+        Some(CommandResult::Put(_) | CommandResult::Deleted(_)) => Ok((Response::Done, point)),
         Some(CommandResult::Refused(refused)) => Err(Outcome::Failed(format!("{refused:?}"))),
         other => Err(Outcome::Unknown(format!("unexpected response: {other:?}"))),
     }

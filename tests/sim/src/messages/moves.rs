@@ -12,8 +12,6 @@ use workload::Client;
 
 use super::cluster::{Members, is_transient};
 
-/// The number of replicas per partition.
-const REPLICAS: usize = 3;
 /// The delay before retrying a transient failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -30,10 +28,10 @@ pub async fn bootstrap(members: Arc<Members>, partition: PartitionId, first: usi
     while node.bootstrap(partition, id).await.is_err() {
         sleep(RETRY_DELAY).await;
     }
-    let others = members.all.len().min(REPLICAS) - 1;
+    let others = members.voters - 1;
     for step in 1..=others {
         let at = (first + step) % members.all.len();
-        while add(&members, partition, at).await.is_err() {
+        while add(&members, partition, at, None).await.is_err() {
             sleep(RETRY_DELAY).await;
         }
     }
@@ -45,8 +43,13 @@ fn current_leader(members: &Members, partition: PartitionId) -> Result<Replica, 
     leader.ok_or(MembershipError::NotLeader { leader: None })
 }
 
-/// Adds a replica on a node and promotes it to voter.
-async fn add(members: &Members, partition: PartitionId, at: usize) -> Result<(), MembershipError> {
+/// Adds a replica on a node and promotes it to voter. The same change demotes `replaced`.
+async fn add(
+    members: &Members,
+    partition: PartitionId,
+    at: usize,
+    replaced: Option<ReplicaId>,
+) -> Result<(), MembershipError> {
     let leader = current_leader(members, partition)?;
     let status = leader.status();
     let node = NodeId(at as u64 + 1);
@@ -57,7 +60,9 @@ async fn add(members: &Members, partition: PartitionId, at: usize) -> Result<(),
     };
     leader.add_learner(id, node).await?;
     let mut voters: BTreeSet<ReplicaId> = leader.status().voters.iter().map(|(voter, _)| *voter).collect();
-    voters.insert(id);
+    if voters.insert(id) {
+        voters.retain(|voter| Some(*voter) != replaced);
+    }
     leader.set_voters(voters).await
 }
 
@@ -122,17 +127,24 @@ async fn move_once(
     let status = leader.status();
     let at = client.below(members.all.len() as u64) as usize;
     let node = NodeId(at as u64 + 1);
-    match client.below(4) {
+    match client.below(5) {
         0 | 1 => {
             let voter = client.below(status.voters.len().max(1) as u64) as usize;
             let (to, _) = status.voters.get(voter).ok_or(MembershipError::Stopped)?;
             leader.transfer_leader(*to).await
         }
-        2 => add(members, partition, at).await,
+        2 => add(members, partition, at, None).await,
+        3 => {
+            let voter = status
+                .voters
+                .get(client.below(status.voters.len().max(1) as u64) as usize);
+            let follower = voter.map(|(id, _)| *id).filter(|id| *id != leader.replica_id());
+            add(members, partition, at, follower).await
+        }
         _ => {
             let held = status.voters.iter().chain(&status.learners);
             let removed = held.copied().find(|(_, holder)| *holder == node);
-            let spare = status.voters.len() > REPLICAS.min(members.all.len()) - 1;
+            let spare = status.voters.len() >= members.voters;
             match removed.filter(|_| spare && status.voters.len() > 1) {
                 // Like a controller, transfer leadership before removing the leader. Otherwise its pending
                 // requests would get no response.

@@ -60,7 +60,7 @@ impl FaultTarget for World {
     }
 
     fn bring_up(&mut self, node: usize) {
-        if self.down[node] {
+        if self.down[node] && !self.destroyed[node] {
             self.down[node] = false;
             self.trace
                 .note(&format!("{} comes up", self.controllers[node].name));

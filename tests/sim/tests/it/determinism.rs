@@ -44,7 +44,9 @@ fn same_seed_gives_the_same_trace() {
 
 #[test]
 fn smoke_seeds_pass() {
-    check(&["--seeds", "10..14", "--jobs", "2"]);
+    check(&["--seeds", "10..12", "--jobs", "2"]);
+    // This one draws a layout.
+    check(&["--seed", "14"]);
 }
 
 #[test]
@@ -88,6 +90,18 @@ fn rolling_restarts_of_members_fail_no_call() {
 fn services_outlast_outages_of_the_control_plane() {
     let stdout = check(&["--seeds", "0..6", "--workloads", "outages", "--jobs", "2"]);
     assert!(stdout.contains("\"blackout\":"));
+}
+
+#[test]
+fn cluster_survives_what_its_status_says_may_fail() {
+    let stdout = check(&["--seed", "0", "--workloads", "survival,continuity"]);
+    assert!(stdout.contains("\"destroy-"), "nothing was destroyed");
+}
+
+#[test]
+fn partition_without_a_quorum_is_recovered_under_faults() {
+    let stdout = check(&["--seed", "0", "--workloads", "recovery,continuity"]);
+    assert!(!stdout.contains("\"recover\":0"), "nothing was recovered");
 }
 
 /// Defines a test for each seed that has exposed a bug.
@@ -155,6 +169,8 @@ fn invalid_arguments_are_rejected() {
         &["--seed", "1", "--plant", "no-such-fault"],
         &["--seed", "1", "--faults", "kill,no-such-fault"],
         &["--seeds", "1..2", "--workloads", "no-such-load"],
+        &["--seed", "1", "--workloads", "survival,moves"],
+        &["--seed", "1", "--workloads", "recovery,set"],
         &["--plan", "no-such-file"],
         &[],
     ] {

@@ -152,3 +152,42 @@ fn leader_with_higher_term_wins() {
     assert_eq!(observer.partitions.applied, of_one(80));
     assert_eq!(observer.partitions.written_bytes, of_one(80_000));
 }
+
+#[test]
+fn partition_is_leaderless_while_its_leader_has_no_quorum_and_it_is_observed() {
+    use machine::record::meta::{Cluster, Partition};
+    let map = ClusterMap {
+        cluster: Some(Cluster {
+            version: PARTIAL_SETS_SINCE.0,
+            ..Cluster::default()
+        }),
+        partitions: vec![Partition::default()],
+        ..ClusterMap::default()
+    };
+    let voter = |node| proto::peer::MemberReport {
+        node,
+        voter: true,
+        ..Default::default()
+    };
+    let leader = NodeReport {
+        replicas: vec![ReplicaReport {
+            leads: true,
+            members: (1..=3).map(voter).collect(),
+            ..ReplicaReport::default()
+        }],
+        ..NodeReport::default()
+    };
+    let mut observer = Observer::default();
+    let mut now = Instant::now();
+    let mut after = |elapsed_s, has_follower: bool| {
+        now += Duration::from_secs(elapsed_s);
+        let mut reports = BTreeMap::from([(NodeId(1), leader.clone())]);
+        reports.extend(has_follower.then(|| (NodeId(2), NodeReport::default())));
+        observer.observe(reports, &Snapshots::default(), &map, now);
+        observer.partitions.leaderless_ms.get(&PartitionId(0)).copied()
+    };
+    assert_eq!(after(0, false), Some(0));
+    assert_eq!(after(10, false), Some(10_000));
+    assert_eq!(after(3600, false), Some(0), "it may have had a leader meanwhile");
+    assert_eq!(after(1, true), None);
+}

@@ -116,7 +116,7 @@ impl Replay {
     }
 }
 
-fn apply(records: &Overlay<'_>, id: &peer::LogId, batch: &Batch) -> io::Result<()> {
+pub(super) fn apply(records: &Overlay<'_>, id: &peer::LogId, batch: &Batch) -> io::Result<()> {
     let position = LogPosition {
         term: id.term,
         index: id.index,

@@ -1,7 +1,7 @@
 //! Tests of selecting a cluster and a set, and of the errors when that fails.
 
 use machine::record::meta::{Cluster, Partition};
-use repository::SetMember;
+use repository::{CatalogEntry, SetId, SetMember};
 
 use super::*;
 use crate::snapshotter::encode_map;
@@ -60,7 +60,7 @@ fn all() -> Vec<CatalogEntry<SetId, SetManifest>> {
 #[test]
 fn selects_latest_complete_set_and_its_predecessor() {
     let check = |selector, number, before, skipped| {
-        let chosen = choose(URL, all(), selector).expect("a set matches");
+        let chosen = choose(URL, all(), Scope::Cluster, selector).expect("a set matches");
         let actual = (chosen.set.number, chosen.before, chosen.passed_over.len());
         assert_eq!(actual, (number, before, skipped), "{selector:?}");
     };
@@ -73,7 +73,7 @@ fn selects_latest_complete_set_and_its_predecessor() {
 #[test]
 fn error_names_the_unusable_set() {
     let check = |found, selector, text: &str| {
-        let error = choose(URL, found, selector).expect_err("no usable set");
+        let error = choose(URL, found, Scope::Cluster, selector).expect_err("no usable set");
         assert!(error.to_string().contains(text), "{error}");
         match error {
             RestoreError::UnusableSet { before, .. } => before,
@@ -98,7 +98,7 @@ fn error_names_the_unusable_set() {
 fn transient_error_does_not_fall_back_to_older_set() {
     let mut sets = all();
     sets.insert(0, found(10, Err(Cause::Unavailable)));
-    let error = choose(URL, sets, SetSelector::Latest).expect_err("transient error");
+    let error = choose(URL, sets, Scope::Cluster, SetSelector::Latest).expect_err("transient error");
     assert!(matches!(error, RestoreError::Repository(_)), "{error}");
 }
 
@@ -116,4 +116,27 @@ fn cluster_must_be_selected_if_there_are_several() {
         "{both}"
     );
     assert!(choose_cluster(URL, vec![a], Some(b)).is_err() && choose_cluster(URL, Vec::new(), None).is_err());
+}
+
+#[test]
+fn partial_set_is_selected_only_by_number_or_for_a_partition_that_it_has() {
+    let choose = |missing, scope, selector| {
+        let mut partial = set(6, 2);
+        partial.snapshots.retain(|member| member.partition != missing);
+        partial.missing_partitions = vec![missing];
+        let sets = vec![found(6, Ok(partial)), found(5, Ok(set(5, 2)))];
+        choose(URL, sets, scope, selector).expect("a set matches")
+    };
+    let slot = Scope::Slot(Slot(7));
+    for scope in [Scope::Cluster, slot] {
+        let latest = choose(1, scope, SetSelector::Latest);
+        assert_eq!(latest.set.number, 5);
+        assert!(latest.passed_over[0].contains("lacks partition 1"), "{latest:?}");
+        assert_eq!(choose(1, scope, SetSelector::Until(9)).set.number, 5);
+        assert_eq!(
+            choose(1, scope, SetSelector::Number(SnapshotSetId(6))).set.number,
+            6
+        );
+    }
+    assert_eq!(choose(2, slot, SetSelector::Latest).set.number, 6);
 }

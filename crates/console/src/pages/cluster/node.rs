@@ -60,6 +60,7 @@ pub(super) async fn page(context: Context, Path(id): Path<String>) -> PageResult
         }
         div .stats {
             (ui::stat("State", &node.state, format!("node {id}")))
+            @if !node.zone.is_empty() { (ui::stat("Zone", &node.zone, "from its configuration")) }
             (ui::stat("Leaders", format::number(node.leaders), "partitions that it leads"))
             (ui::stat("Replicas", format::number(node.replicas), "partitions that it stores"))
         }
@@ -71,6 +72,7 @@ pub(super) async fn page(context: Context, Path(id): Path<String>) -> PageResult
         node.state() == v1::NodeState::Active && context.can(Verb::Write, Resource::Cluster, "", "").await;
     let toolbar = html! {
         (ui::badge(tone, health))
+        @if node.lost { (ui::badge(Tone::Bad, "lost")) }
         @if can_drain { (ui::action(&context, "Drain", Link::new(&["cluster", "nodes"]).join(id).join("drain"))) }
     };
     Ok(Page::new(&node.name, body)

@@ -30,9 +30,9 @@ const CLUSTER_RULES: [(&str, Tone, &str, &str, &str); 17] = [
     ("snapshot job", Tone::Warn, "snapshots", "Fix the cause, and take a snapshot again.", "snapshot create --wait"),
     ("the log archive", Tone::Warn, "snapshots", "The latest writes cannot be restored. If this lasts, check the repository and the snapshot jobs.", "snapshot list"),
     ("failing repeatedly", Tone::Warn, "snapshots", "Fix the cause. The job retries by itself.", "snapshot jobs"),
-    ("is unreachable", Tone::Bad, "cluster", "Start the controller again. If its data is lost, join a new controller, and then drain and remove this one.", "node list"),
+    ("is unreachable", Tone::Bad, "cluster", "Start the controller again. If its data is lost, join a new controller with `--replaces`, and then remove this one.", "node list"),
     ("have no leader", Tone::Bad, "cluster", "Their requests fail. Restart the failed controllers or repair the network, so that each partition has a majority.", "partition list"),
-    ("under-replicated", Tone::Warn, "cluster", "They tolerate no further failure. Replicas catch up by themselves once their node is back.", "partition list"),
+    ("under-replicated", Tone::Warn, "cluster", "With three voters, they tolerate no further failure. Replicas catch up once their node is back, or are rebuilt once it is lost.", "partition list"),
     ("has expired", Tone::Bad, "cluster", "Issue a new certificate and replace the files. The node reloads them without a restart.", "tls issue --help"),
     ("expires within", Tone::Warn, "cluster", "Issue a new certificate and replace the files. The node reloads them without a restart.", "tls issue --help"),
     ("TLS files", Tone::Warn, "cluster", "Repair the files. The node uses the previous ones until then.", ""),
@@ -237,6 +237,23 @@ pub(super) fn services(services: &[v1::ServiceView], mut shards: Vec<Item>) -> V
     });
     shards.extend(bounded(unhealthy, "services are unhealthy", "services"));
     shards
+}
+
+/// The services whose records cannot be read.
+pub(super) fn unavailable(services: &[v1::UnavailableService]) -> Vec<Item> {
+    let step = "Its instances keep running, but nothing fails over until its partition is back.";
+    let items = services.iter().map(|service| {
+        let title = format!(
+            "The state of service {}/{} is unknown",
+            service.namespace, service.name
+        );
+        let link = Link::new(&["cluster", "partitions"]).join(service.partition);
+        Item {
+            detail: service.reason.clone(),
+            ..Item::new(Tone::Warn, title, link, step, "partition list")
+        }
+    });
+    bounded(items, "services are in an unknown state", "services")
 }
 
 /// The plans that do not continue by themselves.

@@ -27,6 +27,7 @@ const VERIFY_TIME_LIMIT: Duration = Duration::from_secs(45);
 fn state(set: &v1::SnapshotSet) -> Markup {
     html! {
         @if set.damage.is_empty() { (ui::badge(Tone::Good, "readable")) } @else { (ui::badge(Tone::Bad, "unreadable")) }
+        @if !set.missing_partitions.is_empty() { " " (ui::badge(Tone::Bad, "partial")) }
         @if set.pinned { " " (ui::badge(Tone::Neutral, "pinned")) }
         @if !set.key_ids.is_empty() { " " (ui::badge(Tone::Neutral, "encrypted")) }
     }
@@ -114,6 +115,8 @@ pub(super) async fn set(context: Context, Path(id): Path<String>) -> PageResult 
         ),
         ("Published by", job_link(set.job)),
     ];
+    let missing: Vec<String> = set.missing_partitions.iter().map(u32::to_string).collect();
+    details.extend((!missing.is_empty()).then(|| ("Lacks partitions", html! { (missing.join(", ")) })));
     details.extend((!set.labels.is_empty()).then(|| ("Labels", labels(&set.labels))));
     details.extend((!set.key_ids.is_empty()).then(|| ("Keys", html! { (set.key_ids.join(", ")) })));
     let body = html! {

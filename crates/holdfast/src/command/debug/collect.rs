@@ -4,6 +4,7 @@
 //! Paths consist of constants and node ids. Users' text appears only inside the files.
 
 use super::services;
+use crate::command::namespaces;
 use crate::failure::Result;
 use crate::output::json;
 use futures::future::join_all;
@@ -60,6 +61,7 @@ pub(super) async fn collect(client: &Client, timeout: Duration) -> Result<Bundle
     bundle.add("cluster/status.json", &status);
     bundle.add("cluster/nodes.json", &nodes);
     bundle.add("cluster/partitions.json", &partitions);
+    let namespaces = namespaces.map(|all| all.iter().map(namespaces::to_json).collect::<Vec<_>>());
     bundle.add("cluster/namespaces.json", &namespaces);
     bundle.add("snapshots/jobs.json", &jobs);
     bundle.add("snapshots/sets.json", &sets);

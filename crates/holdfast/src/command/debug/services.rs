@@ -3,6 +3,7 @@
 //! Only the fields listed here are copied, so a new one cannot leak by omission. Specifications hold commands and
 //! environment values. Free text, such as reasons and events, can quote a program's output. Neither is listed.
 
+use crate::command::unavailable;
 use crate::output::json;
 use futures::{StreamExt, stream};
 use holdfast_client::{Client, Error, ServiceName, v1};
@@ -14,6 +15,7 @@ use std::time::Duration;
 const READ_CONCURRENCY: usize = 8;
 
 const VIEW_FIELDS: &str = "namespace name partition revision now_ms";
+const UNAVAILABLE_FIELDS: &str = "namespace name partition";
 const SERVICE_FIELDS: &str = "generation desired version scaled restarts created_wall_ms";
 const STATUS_FIELDS: &str = "phase health instances serving good";
 const ROLLOUT_FIELDS: &str = "from to mode begun_ms failures ready_ms back canary";
@@ -23,13 +25,14 @@ const INSTANCE_FIELDS: &str = "id component shard ordinal role state wish cause 
 /// The status of all services.
 pub(super) struct Services {
     pub(super) services: Vec<Value>,
-    /// Why some of them have no `instances`.
+    /// Why some of them have no `instances`, or only a name.
     pub(super) incomplete: Option<String>,
 }
 
 /// Lists the services, then reads their instances for at most `timeout`.
 pub(super) async fn collect(client: &Client, timeout: Duration) -> Result<Services, Error> {
-    let listed = client.services("").await?;
+    let response = client.available_services("").await?;
+    let listed = &response.services;
     let mut services: Vec<Value> = listed.iter().map(summarize).collect();
     let reads = stream::iter(listed.iter().enumerate()).map(|(index, view)| async move {
         let name = ServiceName::new(view.namespace.as_str(), view.name.as_str());
@@ -51,10 +54,18 @@ pub(super) async fn collect(client: &Client, timeout: Duration) -> Result<Servic
             Err(error) => cause = error.to_string(),
         }
     }
-    let incomplete = format!("the instances of {unread} of {} services: {cause}", listed.len());
+    let mut incomplete = unavailable::describe("the records", &response.unavailable);
+    if unread > 0 {
+        incomplete.push(format!(
+            "the instances of {unread} of {} services: {cause}",
+            listed.len()
+        ));
+    }
+    let names = response.unavailable.iter();
+    services.extend(names.map(|service| select(&json(service), UNAVAILABLE_FIELDS)));
     Ok(Services {
         services,
-        incomplete: (unread > 0).then_some(incomplete),
+        incomplete: (!incomplete.is_empty()).then(|| incomplete.join("; ")),
     })
 }
 

@@ -12,7 +12,8 @@ struct Deleted<'a> {
     id: u32,
     partition: u32,
     /// The number of keys just before the deletion.
-    keys: u64,
+    /// `None` if the namespace was unavailable.
+    keys: Option<u64>,
     deleted: bool,
 }
 
@@ -23,10 +24,13 @@ pub async fn run(session: &Session, name: &str, yes: bool) -> Result {
         return Err(Failure::failed(format!("namespace {name:?} does not exist"))
             .with_hint("list them with: holdfast namespace"));
     };
+    let keys = old.unavailable.is_empty().then_some(old.keys);
     if !yes {
-        let keys = old.keys;
-        let bytes = size(old.live_bytes);
-        let what = format!("namespace {name} has {keys} keys ({bytes}), which will be deleted");
+        let contents = match keys {
+            Some(keys) => format!("{keys} keys ({})", size(old.live_bytes)),
+            None => format!("an unknown number of keys ({})", old.unavailable),
+        };
+        let what = format!("namespace {name} has {contents}, which will be deleted");
         confirm(&what, name)?;
     }
     let removed = session.call(session.cluster.delete_namespace(name)).await?;
@@ -34,9 +38,10 @@ pub async fn run(session: &Session, name: &str, yes: bool) -> Result {
         name,
         id: removed.id,
         partition: removed.partition,
-        keys: old.keys,
+        keys,
         deleted: true,
     };
-    let text = format!("namespace {name} deleted with its {} keys", old.keys);
+    let count = keys.map(|keys| format!("{keys} ")).unwrap_or_default();
+    let text = format!("namespace {name} deleted with its {count}keys");
     session.output.done(&deleted, text)
 }

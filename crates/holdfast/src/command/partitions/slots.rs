@@ -46,12 +46,18 @@ pub async fn start(session: &Session, operation: Operation, options: MoveOptions
         let text = format!("move {} has started: {}", started.id, summary(&started));
         return session.output.done(&started, text);
     }
+    let ended = wait_until_done(session, started).await?;
+    session.output.done(&ended, format!("moved {}", summary(&ended)))
+}
+
+/// Shows a move's progress, and returns it once it is done. Fails if it ends otherwise.
+pub(super) async fn wait_until_done(session: &Session, started: v1::SlotMove) -> Result<v1::SlotMove> {
     let view = View::new(&started.reason);
     let ended = follow(session, started, &view).await;
     view.end();
     let ended = ended?;
     match ended.state.as_str() {
-        "done" => session.output.done(&ended, format!("moved {}", summary(&ended))),
+        "done" => Ok(ended),
         "cancelled" => Err(Failure::failed(format!("move {} was cancelled", ended.id))),
         _ => {
             let text = format!(
@@ -70,7 +76,10 @@ async fn follow(session: &Session, mut current: v1::SlotMove, view: &View) -> Re
         let tenths = (10 * current.copied_bytes / current.size_bytes.max(1)).min(9) as u32;
         let stage = (current.attempts.max(1), tenths, current.waiting_for.clone());
         if shown.replace(stage.clone()) != Some(stage) {
-            let mut text = format!("copied {}", size(current.copied_bytes));
+            let mut text = match current.copied_bytes {
+                0 => "copying".to_owned(),
+                bytes => format!("copied {}", size(bytes)),
+            };
             if !current.waiting_for.is_empty() {
                 text = format!("{text}; waiting for {}", current.waiting_for);
             }

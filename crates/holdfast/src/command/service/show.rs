@@ -13,12 +13,8 @@ use holdfast_client::{ErrorKind, ServiceName, ignore_not_found, v1};
 use serde::Serialize;
 use spec::{Change, File};
 
-/// Maximum number of concurrent requests that `service list` makes to count ready instances.
+/// Maximum number of concurrent requests that `service list` makes.
 const LIST_CONCURRENCY: usize = 16;
-#[derive(Serialize)]
-struct List {
-    services: Vec<v1::ServiceView>,
-}
 
 #[derive(Serialize)]
 struct VersionSpec<'a> {
@@ -74,9 +70,7 @@ pub async fn with_service_hint<T>(
 
 /// `holdfast service list`.
 pub async fn list(session: &Session, namespace: Option<&str>) -> Result {
-    let list = List {
-        services: visible(session, namespace).await?,
-    };
+    let list = visible(session, namespace).await?;
     if let Some(name) = namespace.filter(|_| list.services.is_empty())
         && may_read(session, "namespaces").await?.allowed
     {
@@ -94,7 +88,7 @@ pub async fn list(session: &Session, namespace: Option<&str>) -> Result {
     };
     session
         .output
-        .show(&list, |output| table::services(output, &list.services, &ready))
+        .show(&list, |output| table::services(output, &list, &ready))
 }
 
 async fn may_read(session: &Session, resource: &str) -> Result<v1::CanIResponse> {
@@ -113,8 +107,9 @@ async fn may_read(session: &Session, resource: &str) -> Result<v1::CanIResponse>
     }
 }
 
-/// The services of one namespace, or of all in which the caller may list them.
-async fn visible(session: &Session, namespace: Option<&str>) -> Result<Vec<v1::ServiceView>> {
+/// The services of one namespace, or of all in which the caller may list them. An unavailable one is among them too, with only
+/// its name and partition, so that no script takes it for deleted.
+async fn visible(session: &Session, namespace: Option<&str>) -> Result<v1::ListServicesResponse> {
     let mut namespaces = match namespace {
         Some(name) => vec![name.to_owned()],
         None => may_read(session, "services").await?.namespaces,
@@ -123,19 +118,37 @@ async fn visible(session: &Session, namespace: Option<&str>) -> Result<Vec<v1::S
         // All of them, or the denial that explains why there is none.
         namespaces.push(String::new());
     }
-    let mut services = Vec::new();
-    for namespace in namespaces {
-        services.extend(session.call(session.cluster.services(&namespace)).await?);
+    let responses = futures::stream::iter(&namespaces).map(|name| session.cluster.available_services(name));
+    let responses: Vec<_> = session
+        .call(responses.buffered(LIST_CONCURRENCY).try_collect())
+        .await?;
+    let mut list = v1::ListServicesResponse::default();
+    for response in responses {
+        list.services.extend(response.services);
+        list.unavailable.extend(response.unavailable);
     }
-    Ok(services)
+    for service in &list.unavailable {
+        list.services.push(v1::ServiceView {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            partition: service.partition,
+            ..v1::ServiceView::default()
+        });
+    }
+    list.services
+        .sort_by_cached_key(|view| format!("{}/{}", view.namespace, view.name));
+    Ok(list)
 }
 
-/// The number of ready instances of each service. A service that was deleted meanwhile has none.
+/// The number of ready instances of each service. A service that is unavailable, or was deleted meanwhile, has none.
 async fn ready_counts(
     session: &Session,
     services: &[v1::ServiceView],
 ) -> std::result::Result<Vec<usize>, holdfast_client::Error> {
     let counts = futures::stream::iter(services).map(|listed| async move {
+        if listed.service.is_none() {
+            return Ok(0);
+        }
         let name = ServiceName::new(&listed.namespace, &listed.name);
         let view = ignore_not_found(session.cluster.service(&name).await)?;
         Ok(view.as_ref().map_or(0, ready_count))

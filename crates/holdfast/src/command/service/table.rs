@@ -16,13 +16,31 @@ use types::limits::HOST_FAILURE_TTL_MS;
 const EVENTS: usize = 10;
 
 /// Renders a list of services. `ready` holds the number of ready instances of each.
-pub fn services(output: &Output, services: &[v1::ServiceView], ready: &[usize]) -> String {
+pub fn services(output: &Output, list: &v1::ListServicesResponse, ready: &[usize]) -> String {
+    let services = &list.services;
+    let unavailable = list.unavailable.iter();
+    let unavailable: BTreeMap<_, _> = unavailable
+        .map(|it| ((&it.namespace, &it.name), &it.reason))
+        .collect();
     let has_remedies = services.iter().any(|view| view.next_command().is_some());
     let rows = services.iter().zip(ready).map(|(view, ready)| {
+        let name = cell(ServiceName::new(&view.namespace, &view.name));
+        if let Some(reason) = unavailable.get(&(&view.namespace, &view.name)) {
+            let health = Text::styled("unknown", Severity::Warn);
+            return vec![
+                name,
+                cell("?"),
+                cell("?"),
+                health,
+                cell("?"),
+                cell("?"),
+                cell(reason),
+            ];
+        }
         let service = view.service.clone().unwrap_or_default();
         let status = service.status.clone().unwrap_or_default();
         let mut row = vec![
-            cell(ServiceName::new(&view.namespace, &view.name)),
+            name,
             cell(desired(&service)),
             cell(word(status.phase().as_str_name())),
             health(&status),

@@ -40,6 +40,9 @@ struct JobResult {
     job: u64,
     /// 0 until the set is published.
     set: u64,
+    /// The set that lacks the partitions without a quorum, if one was published.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partial_set: Option<u64>,
     partitions: Vec<PartitionResult>,
 }
 
@@ -69,6 +72,7 @@ impl JobResult {
         JobResult {
             job: job.id,
             set: job.set,
+            partial_set: Some(job.partial_set).filter(|set| *set != 0),
             partitions: job.tasks.iter().map(part).collect(),
         }
     }
@@ -245,6 +249,12 @@ fn check_result(job: &v1::SnapshotJob) -> Result {
         all.len(),
         job.tasks.len()
     );
+    if job.partial_set != 0 {
+        return Err(Failure::failed(message).with_hint(format!(
+            "set {} restores the namespaces of the other partitions, but no cluster; see: holdfast status",
+            job.partial_set
+        )));
+    }
     Err(Failure::failed(message).with_hint(format!(
         "retry them with: holdfast snapshot create --wait --partitions {}",
         values::ranges(&all)

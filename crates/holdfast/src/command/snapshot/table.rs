@@ -72,9 +72,10 @@ pub fn job(output: &Output, job: &v1::SnapshotJob) -> String {
     ];
     let table = output.table(&header, rows.collect());
     let sum = |field: fn(&v1::SnapshotTask) -> u64| size(job.tasks.iter().map(field).sum());
-    let set = match job.set {
-        0 => "no set".to_owned(),
-        set => format!("set {set}"),
+    let set = match (job.set, job.partial_set) {
+        (0, 0) => "no set".to_owned(),
+        (0, set) => format!("partial set {set}"),
+        (set, _) => format!("set {set}"),
     };
     format!(
         "{table}\n\nJob {}: {set}, {} of {} partitions, {} sent, {} reused, in {}.",
@@ -100,6 +101,9 @@ pub fn jobs(output: &Output, jobs: &[v1::SnapshotJob], now_ms: u64) -> String {
         let mut notes = vec![labels(&job.labels)];
         if !job.namespace.is_empty() {
             notes.push(format!("namespace {}", job.namespace));
+        }
+        if job.partial_set != 0 {
+            notes.push(format!("partial set {}", job.partial_set));
         }
         notes.push(job.error.clone());
         notes.retain(|note| !note.is_empty());
@@ -136,7 +140,11 @@ pub fn jobs(output: &Output, jobs: &[v1::SnapshotJob], now_ms: u64) -> String {
 }
 
 fn set_row(set: &v1::SnapshotSet, now_ms: u64) -> Vec<Text> {
-    let note = if set.damage.is_empty() {
+    let note = if set.damage.is_empty() && !set.missing_partitions.is_empty() {
+        let missing = values::ranges(&set.missing_partitions);
+        let text = format!("partial: lacks partition {missing} {}", labels(&set.labels));
+        Text::styled(text.trim_end(), Severity::Warn)
+    } else if set.damage.is_empty() {
         cell(labels(&set.labels))
     } else if set.partitions.is_empty() && !set.key_ids.is_empty() {
         Text::styled(set.damage.clone(), Severity::Warn)

@@ -52,10 +52,7 @@ pub(in crate::apply) fn check_size(encoded_bytes: usize) -> Result<(), Refusal> 
 /// Rejects a write that would exceed the namespace's quota.
 pub fn check_quota(metadata: &Namespace, more_bytes: u64) -> Result<(), Refusal> {
     let quota = metadata.quota_bytes();
-    let used = metadata
-        .leases
-        .saturating_mul(limits::LEASE_BYTES)
-        .saturating_add(metadata.total_bytes);
+    let used = metadata.used_bytes();
     if more_bytes > 0 && used.saturating_add(more_bytes) > quota {
         let text =
             format!("namespace quota exceeded: {used} of {quota} bytes used, {more_bytes} more needed");

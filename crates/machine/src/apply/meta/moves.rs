@@ -14,12 +14,12 @@ use crate::outcome::{Allocated, CommandResult, Empty, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{
     self as records, AbortAttempt, CommitAttempt, Location, MoveChange, MoveCommand, MoveState, Moves,
-    Partition, SlotMap, SlotMove, SnapshotFloor, StartAttempt,
+    Partition, Recovery, SlotMap, SlotMove, SnapshotFloor, StartAttempt,
 };
 use crate::record::{Space, encode, snapshot};
 use crate::view::ViewError;
 
-fn refuse<T>(kind: RefusalKind, text: impl Into<String>) -> Result<T, CommandError> {
+pub(super) fn refuse<T>(kind: RefusalKind, text: impl Into<String>) -> Result<T, CommandError> {
     Err(refusal(kind, text).into())
 }
 
@@ -35,6 +35,7 @@ impl Edit<'_, '_> {
             MoveChange::Abort(request) => self.abort_attempt(&mut moves, request).map(|()| None)?,
             MoveChange::Cancel(id) => self.cancel_move(&mut moves, *id).map(|()| None)?,
             MoveChange::Retire(id) => self.retire(&mut moves, *id).map(|()| None)?,
+            MoveChange::Recover(request) => Some(self.recover(&mut moves, request)?),
             MoveChange::SetAutomatic(is_on) => {
                 self.cluster.auto_partitioning = *is_on;
                 self.changed();
@@ -49,7 +50,7 @@ impl Edit<'_, '_> {
     }
 
     /// Reads the slot map. A cluster that predates the record has its slots spread evenly.
-    fn slot_map(&self) -> Result<SlotMap, ViewError> {
+    pub(super) fn slot_map(&self) -> Result<SlotMap, ViewError> {
         let stored = records::slots(&self.context.overlay)?;
         Ok(if stored.ranges.is_empty() {
             SlotMap::spread(self.cluster.partitions)
@@ -58,7 +59,7 @@ impl Edit<'_, '_> {
         })
     }
 
-    fn put_slot_map(&self, slots: &SlotMap) -> Result<(), ViewError> {
+    pub(super) fn put_slot_map(&self, slots: &SlotMap) -> Result<(), ViewError> {
         let slots_key = key::single(Space::PARTITION, Kind::Slots);
         self.context.overlay.put(slots_key, encode(slots))
     }
@@ -110,6 +111,14 @@ impl Edit<'_, '_> {
         }
         // The even spread would change with the number of partitions.
         self.put_slot_map(&slots)?;
+        Ok(Allocated {
+            id: self.list_move(moves, request, None),
+            generation: 0,
+        })
+    }
+
+    /// Adds a pending move to the list, and returns its id.
+    pub(super) fn list_move(&self, moves: &mut Moves, request: &SlotMove, recovery: Option<Recovery>) -> u64 {
         if moves.moves.len() >= limits::MOVES_LISTED
             && let Some(oldest) = moves.moves.iter().position(|other| !other.is_active())
         {
@@ -118,27 +127,28 @@ impl Edit<'_, '_> {
         moves.last_id += 1;
         moves.moves.push(SlotMove {
             id: moves.last_id,
-            source,
-            target,
+            source: request.source,
+            target: request.target,
             slots: request.slots.clone(),
             reason: truncate_text(&request.reason),
             size_bytes: request.size_bytes,
             started_wall_ms: self.context.state.wall_ms,
+            recovery,
             ..SlotMove::default()
         });
-        Ok(Allocated {
-            id: moves.last_id,
-            generation: 0,
-        })
+        moves.last_id
     }
 
     fn start_attempt(&mut self, moves: &mut Moves, request: StartAttempt) -> Result<Allocated, CommandError> {
+        let last_restore_epoch = moves.last_restore_epoch();
         let is_pending =
             |entry: &&mut SlotMove| entry.id == request.id && entry.state() == MoveState::Pending;
         let Some(entry) = moves.moves.iter_mut().find(is_pending) else {
             return refuse(RefusalKind::Stale, format!("move {} is not pending", request.id));
         };
-        if entry.target == 0 {
+        if let Some(recovery) = &mut entry.recovery {
+            entry.target = self.start_recovery(recovery, last_restore_epoch);
+        } else if entry.target == 0 {
             self.check_no_set()?;
             self.check_room_for_partition()?;
             self.node(request.founder)?;
@@ -148,6 +158,7 @@ impl Edit<'_, '_> {
                 id: entry.target,
                 generation: 1,
                 replicas: vec![self.new_replica(request.founder, true, true)],
+                kept_voters: 0,
             };
             self.put(Kind::Partition, u64::from(partition.id), &partition)?;
         }
@@ -189,7 +200,7 @@ impl Edit<'_, '_> {
             partition,
             index: request.verified_index,
         });
-        Ok(())
+        self.commit_recovery(moves, epoch)
     }
 
     fn abort_attempt(&self, moves: &mut Moves, request: &AbortAttempt) -> Result<(), CommandError> {
@@ -229,12 +240,12 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    fn finish_move(&self, entry: &mut SlotMove, state: MoveState) {
+    pub(super) fn finish_move(&self, entry: &mut SlotMove, state: MoveState) {
         entry.set_state(state);
         entry.ended_wall_ms = self.context.state.wall_ms;
     }
 
-    fn retire(&mut self, moves: &mut Moves, id: u32) -> Result<(), CommandError> {
+    pub(super) fn retire(&mut self, moves: &mut Moves, id: u32) -> Result<(), CommandError> {
         self.partition(id)?;
         let has_slots = self.slot_map()?.ranges.iter().any(|range| range.partition == id);
         if id == 0 || has_slots || moves.moves.iter().any(|entry| entry.occupies(id)) {

@@ -87,6 +87,8 @@ impl Edit<'_, '_> {
         let node = Node {
             id: existing.id,
             state: existing.state,
+            zone: existing.zone.clone(),
+            presence: existing.presence,
             boots,
             ..request.clone()
         };
@@ -100,8 +102,8 @@ impl Edit<'_, '_> {
         }))
     }
 
-    /// Gives a node a replica of the meta partition: a voter up to the replication factor, otherwise a
-    /// learner.
+    /// Gives a node a replica of the meta partition: one of the first three voters, and otherwise a learner. Further voters
+    /// depend on the zones, so the planner chooses them.
     fn join_meta(&mut self, node: u64) -> Result<(), CommandError> {
         let mut partition = self.partition(0)?;
         let voters = partition.replicas.iter().filter(|replica| replica.voter).count();
@@ -126,6 +128,8 @@ impl Edit<'_, '_> {
         self.check_version(request)?;
         let mut node = Node {
             state: existing.state,
+            zone: existing.zone.clone(),
+            presence: existing.presence,
             ..request.clone()
         };
         if node.name.is_empty() {
@@ -139,19 +143,39 @@ impl Edit<'_, '_> {
     }
 
     pub(super) fn set_state(&mut self, request: &SetNodeState) -> Result<CommandResult, CommandError> {
-        let mut node = self.node(request.node)?;
+        self.node(request.node)?;
         match request.state() {
             NodeState::Active | NodeState::Draining => {}
             NodeState::Removed => {
                 return Err(refusal(RefusalKind::Invalid, "a node is removed by its own command").into());
             }
         }
-        if node.state != request.state {
-            node.set_state(request.state());
-            self.put(Kind::Node, node.id, &node)?;
+        self.edit_node(request.node, |node| node.set_state(request.state()))
+    }
+
+    /// Changes the record of a node that has not been removed.
+    pub(super) fn edit_node(
+        &mut self,
+        id: u64,
+        edit: impl FnOnce(&mut Node),
+    ) -> Result<CommandResult, CommandError> {
+        let existing = self.node(id)?;
+        let mut node = existing.clone();
+        edit(&mut node);
+        if node != existing {
+            self.put(Kind::Node, id, &node)?;
             self.changed();
         }
         Ok(CommandResult::Empty(Empty {}))
+    }
+
+    /// The node's replicas stay in the map, so that each is replaced before it leaves its group.
+    pub(super) fn remove_destroyed_node(&mut self, request: &NodeRef) -> Result<CommandResult, CommandError> {
+        let existing = records::node(&self.context.overlay, request.node)?;
+        if existing.is_some_and(|node| node.state() == NodeState::Removed) {
+            return Ok(CommandResult::Empty(Empty {}));
+        }
+        self.edit_node(request.node, |node| node.set_state(NodeState::Removed))
     }
 
     pub(super) fn remove_node(&mut self, request: &NodeRef) -> Result<CommandResult, CommandError> {

@@ -2,14 +2,75 @@
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
+use types::epoch::ZONES_SINCE;
+use types::limits::{HIGH_REPLICATION_FACTOR, REPLACE_AFTER_MIN_MS, REPLICATION_FACTOR};
+
 use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
 use crate::outcome::{Allocated, CommandResult, Empty, Refusal, RefusalKind};
+use crate::record::key::Kind;
 use crate::record::meta::{
-    self as records, AddReplica, LeaderPin, MoveReplica, NodeState, Partition, RemoveReplica, SetVoter,
+    self as records, AddReplica, LeaderPin, MoveReplica, NodeState, Partition, RemoveReplica, ReplicaChange,
+    ReplicaChanges, Replication, SetVoter,
 };
 
 impl Edit<'_, '_> {
+    pub(super) fn set_replication(&mut self, request: Replication) -> Result<CommandResult, CommandError> {
+        let allowed = [REPLICATION_FACTOR, HIGH_REPLICATION_FACTOR];
+        if request
+            .voters
+            .is_some_and(|voters| !allowed.contains(&(voters as usize)))
+        {
+            return Err(refusal(RefusalKind::Invalid, "the number of voters must be 3 or 5").into());
+        }
+        if (1..REPLACE_AFTER_MIN_MS).contains(&request.replace_after_ms()) {
+            let text = "replicas cannot be replaced after less than 5 seconds";
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
+        if request.voters.is_some() {
+            for mut partition in records::partitions(&self.context.overlay)? {
+                if std::mem::take(&mut partition.kept_voters) != 0 {
+                    self.put(Kind::Partition, partition.id.into(), &partition)?;
+                }
+            }
+        }
+        let stored = self.cluster.replication.unwrap_or_default();
+        self.cluster.replication = Some(Replication {
+            voters: request.voters.or(stored.voters),
+            replace_after_ms: request.replace_after_ms.or(stored.replace_after_ms),
+        });
+        self.changed();
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    pub(super) fn change_replicas(
+        &mut self,
+        request: &ReplicaChanges,
+    ) -> Result<CommandResult, CommandError> {
+        let changes = request.steps.iter().filter_map(|step| step.change.as_ref());
+        for (position, change) in changes.enumerate() {
+            let result = match change {
+                ReplicaChange::Add(request) => self.add_replica(request),
+                ReplicaChange::Remove(request) => self.remove_replica(request),
+                ReplicaChange::SetVoter(request) => self.set_voter(request),
+                ReplicaChange::Move(request) => self.move_replica(request),
+            };
+            match result {
+                // The earlier changes cannot be rolled back, and a refusal would drop the cluster record that they need.
+                Err(CommandError::Refused(_)) if position > 0 => break,
+                result => result?,
+            };
+        }
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    /// Records the number of voters after an operator's request, which is one without a generation.
+    fn keep_voters(&self, partition: &mut Partition, generation: u64) {
+        if generation == 0 && self.cluster.version >= ZONES_SINCE.0 {
+            partition.kept_voters = partition.final_voters().count() as u32;
+        }
+    }
+
     pub(super) fn add_replica(&mut self, request: &AddReplica) -> Result<CommandResult, CommandError> {
         let mut partition = self.partition_at(request.partition, request.generation)?;
         self.check_active(request.node)?;
@@ -24,6 +85,9 @@ impl Edit<'_, '_> {
         let replica = self.new_replica(request.node, request.voter, false);
         let id = replica.id;
         partition.replicas.push(replica);
+        if request.voter {
+            self.keep_voters(&mut partition, request.generation);
+        }
         let generation = self.put_partition(partition)?;
         self.changed();
         Ok(CommandResult::Allocated(Allocated { id, generation }))
@@ -46,6 +110,9 @@ impl Edit<'_, '_> {
             .find(|other| other.replaces == removed.id)
         {
             replacement.replaces = removed.replaces;
+        }
+        if removed.voter && partition.kept_voters != 0 {
+            self.keep_voters(&mut partition, request.generation);
         }
         let generation = self.put_partition(partition)?;
         self.changed();
@@ -179,6 +246,7 @@ impl Edit<'_, '_> {
         let mut generation = partition.generation;
         if partition.replicas[index].voter != request.voter {
             partition.replicas[index].voter = request.voter;
+            self.keep_voters(&mut partition, request.generation);
             generation = self.put_partition(partition)?;
             self.changed();
         }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use types::epoch::SNAPSHOT_JOBS_SINCE;
+use types::epoch::{PARTIAL_SETS_SINCE, SNAPSHOT_JOBS_SINCE};
 use types::limits;
 
 use super::super::{CommandError, Context, refusal, refusal_with_detail};
@@ -100,6 +100,10 @@ impl JobsEdit<'_, '_> {
         self.context.overlay.remove(key)
     }
 
+    fn has_partial_sets(&self) -> bool {
+        self.cluster.version >= PARTIAL_SETS_SINCE.0
+    }
+
     fn begin(&mut self, request: &Begin) -> Result<CommandResult, CommandError> {
         check_labels(&request.labels)?;
         let partitions = self.requested_partitions(request)?;
@@ -123,6 +127,10 @@ impl JobsEdit<'_, '_> {
         };
         self.put(job_key(job.id), encode(&job))?;
         for (partition, min_index) in partitions {
+            if self.has_partial_sets() && request.without_quorum.contains(&partition) {
+                self.skip_partition(job.id, partition)?;
+                continue;
+            }
             let waiter = Waiter {
                 job: job.id,
                 min_index,
@@ -238,6 +246,8 @@ impl JobsEdit<'_, '_> {
         };
         let event = if request.manifest.is_empty() {
             JobEvent::NotPublished
+        } else if job.failed > 0 {
+            JobEvent::PublishedPartially
         } else {
             JobEvent::Published
         };
@@ -310,10 +320,11 @@ impl JobsEdit<'_, '_> {
         Ok(())
     }
 
-    /// Records a completed or cancelled interval job as its schedule's last run. A failed job does not count,
-    /// so the schedule retries.
+    /// Records a completed or cancelled interval job as its schedule's last run. A failed job does not count
+    /// unless it has published a partial set, so the schedule retries.
     fn record_interval_run(&mut self, job: &Job) -> Result<(), ViewError> {
-        if job.cause() != Cause::Interval || job.state() == JobState::Failed {
+        let has_failed = job.state() == JobState::Failed && !job.has_partial_set();
+        if job.cause() != Cause::Interval || has_failed {
             return Ok(());
         }
         let schedule = records::schedule(&self.context.overlay, job.namespace)?;

@@ -13,10 +13,11 @@ mod auth;
 mod hosts;
 mod maintenance;
 mod nodes;
+mod replication;
 mod sites;
 
 fn change(replica: &mut Replica, change: Change) -> Result<Option<Allocated>, RefusalKind> {
-    let body = Body::Meta(MetaCommand { change: Some(change) });
+    let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
     let result = replica
         .reply(command(Space::PARTITION, body))
         .result
@@ -404,9 +405,9 @@ fn noop_consumes_a_sequence_number() {
     let is_new = |replica: &Replica| session::is_new(&replica.view, Space::PARTITION, 5, 1);
     let open = Body::SessionOpen(crate::command::SessionOpen {});
     let note = |token| {
-        Body::Meta(MetaCommand {
+        Body::Meta(Box::new(MetaCommand {
             change: Some(Change::Noop(Noop { token })),
-        })
+        }))
     };
     let send = |replica: &mut Replica, body| {
         let sent = crate::Command {
@@ -432,7 +433,7 @@ fn noop_consumes_a_sequence_number() {
 fn wiped_node_and_reused_id_get_different_messages() {
     let mut replica = cluster();
     let mut refusal_text = |change| {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         match replica.reply(command(Space::PARTITION, body)).result {
             Some(CommandResult::Refused(refusal)) => refusal.text,
             other => panic!("not refused: {other:?}"),

@@ -14,7 +14,7 @@ fn properties(body: Body) -> Option<Properties> {
 }
 
 fn meta(change: Change) -> Body {
-    Body::Meta(MetaCommand { change: Some(change) })
+    Body::Meta(Box::new(MetaCommand { change: Some(change) }))
 }
 
 fn begin_restore() -> Body {
@@ -63,7 +63,7 @@ fn commands_from_a_newer_build_or_without_their_extension_are_unknown() {
     assert_eq!(Machine::CORE.properties(&Command::default()), None);
     for (body, is_known) in [
         (Body::Tick(Tick::default()), true),
-        (Body::Meta(MetaCommand::default()), false),
+        (Body::Meta(Box::default()), false),
         (meta(Change::PutNamespace(Namespace::default())), true),
         (Body::Restore(Restore::default()), false),
         (begin_restore(), true),

@@ -35,7 +35,7 @@ fn cluster() -> MemView {
         Change::AdmitNode(node(200)),
         Change::MoveReplica(begin),
     ] {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         replica.reply(command(Space::PARTITION, body));
     }
     replica.view

@@ -69,7 +69,7 @@ fn jobs() -> MemView {
     ];
     let to_meta = |change| meta::Change::Snapshots(Command { change: Some(change) });
     for change in [bootstrap].into_iter().chain(changes.map(to_meta)) {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         replica.reply(command(Space::PARTITION, body));
     }
     replica.view

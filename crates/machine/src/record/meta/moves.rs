@@ -1,6 +1,6 @@
 //! The moves of slots between partitions, as the cluster map records them. See [`crate::transfer`].
 
-use types::PartitionId;
+use types::{PartitionId, Slot};
 
 use super::ClusterMap;
 use crate::record::slot_set::SlotSet;
@@ -20,6 +20,26 @@ pub struct Moves {
     /// One for each partition that has received slots.
     #[prost(message, repeated, tag = "4")]
     pub snapshot_floors: Vec<SnapshotFloor>,
+    /// The slots that have been recovered, oldest first. No two have a slot in common.
+    #[prost(message, repeated, tag = "5")]
+    pub recovered: Vec<RecoveredSlots>,
+}
+
+/// Slots whose restore epoch is later than the cluster's, because their partition was recovered.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RecoveredSlots {
+    #[prost(message, required, tag = "1")]
+    pub slots: SlotSet,
+    #[prost(uint64, tag = "2")]
+    pub restore_epoch: u64,
+}
+
+impl Moves {
+    /// The restore epoch of the latest recovery, or 0.
+    pub fn last_restore_epoch(&self) -> u64 {
+        let epochs = self.recovered.iter().map(|recovered| recovered.restore_epoch);
+        epochs.max().unwrap_or(0)
+    }
 }
 
 /// A snapshot of `partition` from before `index` would lack slots that the map assigns to it.
@@ -63,6 +83,33 @@ pub struct SlotMove {
     /// The size of the slots' keys and values when the move was requested.
     #[prost(uint64, tag = "12")]
     pub size_bytes: u64,
+    /// Set if the source has no quorum, and the target is built from what is left of it.
+    #[prost(message, optional, tag = "13")]
+    pub recovery: Option<Recovery>,
+}
+
+/// How the target of a move is built without the source's leader. The map lists the target only once it is complete.
+/// Without a survivor and a set, it starts empty.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Recovery {
+    /// The node that builds the target.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The replica of the source on that node that is copied, or 0.
+    #[prost(uint64, tag = "2")]
+    pub survivor: u64,
+    /// The snapshot set that is read instead, or 0.
+    #[prost(uint64, tag = "3")]
+    pub set: u64,
+    /// The partition whose snapshot in that set has the slots. 0 stands for the source's, with its archived log.
+    #[prost(uint32, tag = "4")]
+    pub set_partition: u32,
+    /// The target's first replica in the latest attempt.
+    #[prost(uint64, tag = "5")]
+    pub replica: u64,
+    /// The slots' restore epoch, if the latest attempt is committed.
+    #[prost(uint64, tag = "6")]
+    pub restore_epoch: u64,
 }
 
 /// The state of a [`SlotMove`].
@@ -96,7 +143,7 @@ impl SlotMove {
 /// A change to the moves. Requires cluster version 14.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MoveCommand {
-    #[prost(oneof = "MoveChange", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "MoveChange", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub change: Option<MoveChange>,
 }
 
@@ -125,6 +172,23 @@ pub enum MoveChange {
     /// Turns the balancer's splits and merges on or off.
     #[prost(bool, tag = "7")]
     SetAutomatic(bool),
+    /// Cancels the moves of a partition that has no quorum, and requests others that recover its slots. Replies `Allocated`
+    /// with the first one's id and, as the generation, their number. Requires cluster version 15.
+    #[prost(message, tag = "8")]
+    Recover(RecoverPartition),
+}
+
+/// See [`MoveChange::Recover`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RecoverPartition {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    /// The partition's generation that the recovery was planned from.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// Each has its slots, its reason and its [`Recovery`]. Together they have each slot of the partition once.
+    #[prost(message, repeated, tag = "3")]
+    pub parts: Vec<SlotMove>,
 }
 
 /// See [`MoveChange::Start`].
@@ -185,6 +249,26 @@ impl ClusterMap {
         })
     }
 
+    /// The restore epoch of a slot's key spaces: the cluster's, unless their partition has been recovered since.
+    pub fn restore_epoch_of(&self, slot: Slot) -> u64 {
+        let mut recovered = self.move_records().into_iter().flat_map(|moves| &moves.recovered);
+        match recovered.find(|recovered| recovered.slots.contains(slot)) {
+            Some(recovered) => recovered.restore_epoch,
+            None => self.cluster.as_ref().map_or(0, |cluster| cluster.restore_epoch),
+        }
+    }
+
+    /// A partition's log has all of its slots from this index on.
+    pub fn snapshot_floor(&self, partition: PartitionId) -> u64 {
+        let mut floors = self
+            .move_records()
+            .into_iter()
+            .flat_map(|moves| &moves.snapshot_floors);
+        floors
+            .find(|floor| floor.partition == partition.0)
+            .map_or(0, |floor| floor.index)
+    }
+
     /// Whether the balancer may split and merge partitions now.
     pub fn is_auto_partitioning(&self) -> bool {
         let cluster = self.cluster.as_ref();
@@ -218,6 +302,7 @@ impl ClusterMap {
         let position = self
             .partitions
             .binary_search_by_key(&partition.0, |known| known.id);
-        (1..=last).contains(&partition.0) && position.is_err()
+        let is_being_built = || self.moves().iter().any(|entry| entry.occupies(partition.0));
+        (1..=last).contains(&partition.0) && position.is_err() && !is_being_built()
     }
 }

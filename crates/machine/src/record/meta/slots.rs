@@ -28,11 +28,29 @@ pub struct SlotRange {
 }
 
 /// Where a slot is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Location {
     pub partition: PartitionId,
     /// The attempt that moved the slot there, or 0 if it has never moved.
     pub epoch: u64,
+}
+
+/// The Raft terms that clients see advance by this much for each epoch. No partition holds so many elections.
+const TERMS_PER_EPOCH: u64 = 1_000_000_000;
+/// Likewise for log indexes. It lasts for 30 years at 10,000 entries a second.
+const INDEXES_PER_EPOCH: u64 = 10_000_000_000_000;
+
+impl Location {
+    /// A term of the partition as a client of the slot sees it. Each partition counts its own terms, but a client takes a
+    /// lower one for the sign of a stale server, so it must be above those of the slot's earlier partitions.
+    pub fn continuous_term(self, term: u64) -> u64 {
+        self.epoch.saturating_mul(TERMS_PER_EPOCH).saturating_add(term)
+    }
+
+    /// Like [`Location::continuous_term`], for a log index.
+    pub fn continuous_index(self, index: u64) -> u64 {
+        self.epoch.saturating_mul(INDEXES_PER_EPOCH).saturating_add(index)
+    }
 }
 
 impl SlotMap {
@@ -93,6 +111,13 @@ fn evenly(slot: Slot, partitions: u32) -> Location {
     }
 }
 
+impl Namespace {
+    /// The namespace's key space.
+    pub fn space(&self) -> Space {
+        Space::new(Slot::of_namespace(&self.name), NamespaceId(self.id))
+    }
+}
+
 impl ClusterMap {
     /// The partition that holds a slot.
     pub fn partition_of(&self, slot: Slot) -> PartitionId {
@@ -109,8 +134,7 @@ impl ClusterMap {
 
     /// The key spaces that a partition holds.
     pub fn spaces_of(&self, partition: PartitionId) -> Vec<Space> {
-        let space = |entry: &Namespace| Space::new(Slot::of_namespace(&entry.name), NamespaceId(entry.id));
-        let spaces = self.namespaces.iter().map(space);
+        let spaces = self.namespaces.iter().map(Namespace::space);
         spaces
             .filter(|space| self.partition_of(space.slot) == partition)
             .collect()

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 use types::ClusterVersion;
-use types::epoch::{SNAPSHOT_JOBS_SINCE, SNAPSHOT_LIMITS_SINCE};
+use types::epoch::{PARTIAL_SETS_SINCE, SNAPSHOT_JOBS_SINCE, SNAPSHOT_LIMITS_SINCE};
 
-use super::{Cause, Failure, Label, ScheduleSettings, Taken};
+use super::{Cause, Failure, FailureCause, Label, ScheduleSettings, Taken};
 
 /// A command that changes snapshot jobs, tasks or schedules.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -62,7 +62,10 @@ pub struct SetLimits {
 impl Command {
     /// See [`crate::Command::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        let lacks_quorum = |task: &TaskFailure| task.failure.cause() == FailureCause::NoQuorum;
         match &self.change {
+            Some(Change::Begin(begin)) if !begin.without_quorum.is_empty() => PARTIAL_SETS_SINCE,
+            Some(Change::Fail(fail)) if fail.tasks.iter().any(lacks_quorum) => PARTIAL_SETS_SINCE,
             Some(Change::SetLimits(_)) => SNAPSHOT_LIMITS_SINCE,
             _ => SNAPSHOT_JOBS_SINCE,
         }
@@ -88,6 +91,9 @@ pub struct Begin {
     /// See [`super::Job::with_set`].
     #[prost(bool, tag = "6")]
     pub with_set: bool,
+    /// The partitions that fail at once. Without a ReadIndex, no snapshot of them is known to be recent enough.
+    #[prost(uint32, repeated, tag = "7")]
+    pub without_quorum: Vec<u32>,
 }
 
 /// A partition to snapshot.

@@ -13,11 +13,11 @@
 pub enum JobState {
     /// Some partitions have no result yet.
     Running = 0,
-    /// All partitions are snapshotted and the parts are final. The meta leader is publishing the set.
+    /// All partitions with a quorum are snapshotted and the parts are final. The meta leader is publishing the set.
     Publishing = 1,
     /// Everything is in the repository.
     Done = 2,
-    /// A partition failed permanently, or publishing failed.
+    /// A partition failed permanently, or publishing failed. The job may have published a partial set.
     Failed = 3,
     /// The job was cancelled.
     Cancelled = 4,
@@ -26,7 +26,7 @@ pub enum JobState {
 /// An event that changes a job's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobEvent {
-    /// The last part finished, and all parts succeeded.
+    /// The last part finished, and all parts succeeded, apart from those that a partial set may lack.
     AllTaken {
         /// Whether the snapshots are to be published as a set.
         with_set: bool,
@@ -35,6 +35,8 @@ pub enum JobEvent {
     SomeFailed,
     /// The set was published.
     Published,
+    /// The set was published, but lacks some partitions.
+    PublishedPartially,
     /// Publishing the set failed.
     NotPublished,
     /// Cancellation was requested.
@@ -50,8 +52,13 @@ impl JobState {
             (JobState::Running, JobEvent::SomeFailed) => Some(JobState::Failed),
             (JobState::Running, JobEvent::Cancelled) => Some(JobState::Cancelled),
             (JobState::Publishing, JobEvent::Published) => Some(JobState::Done),
-            (JobState::Publishing, JobEvent::NotPublished) => Some(JobState::Failed),
-            (JobState::Running, JobEvent::Published | JobEvent::NotPublished) => None,
+            (JobState::Publishing, JobEvent::PublishedPartially | JobEvent::NotPublished) => {
+                Some(JobState::Failed)
+            }
+            (
+                JobState::Running,
+                JobEvent::Published | JobEvent::PublishedPartially | JobEvent::NotPublished,
+            ) => None,
             (
                 JobState::Publishing,
                 JobEvent::AllTaken { .. } | JobEvent::SomeFailed | JobEvent::Cancelled,
@@ -88,6 +95,7 @@ mod tests {
             JobEvent::AllTaken { with_set: false },
             JobEvent::SomeFailed,
             JobEvent::Published,
+            JobEvent::PublishedPartially,
             JobEvent::NotPublished,
             JobEvent::Cancelled,
         ];

@@ -8,7 +8,7 @@ use crate::command::Body;
 use crate::outcome::RefusalKind;
 use crate::record::meta::{
     self, AbortAttempt, Bootstrap, Change, ClusterMap, CommitAttempt, MetaCommand, MoveChange, MoveCommand,
-    MoveState, Node, SlotMove, StartAttempt,
+    MoveState, Node, RecoverPartition, Recovery, SlotMove, StartAttempt,
 };
 use crate::record::{Space, snapshot};
 use crate::testing::{Replica, SPACE, command, refusal_of};
@@ -36,7 +36,7 @@ impl Meta {
     }
 
     fn change(&mut self, change: Change) -> Option<RefusalKind> {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         refusal_of(&self.0.reply(command(Space::PARTITION, body)).result.unwrap())
     }
 
@@ -181,4 +181,52 @@ fn set_sees_no_move_and_waits_for_the_slots_of_an_earlier_one() {
     meta.begin_set();
     let task = snapshot::task(&meta.0.view, 3).unwrap().unwrap();
     assert_eq!(task.waiters[0].min_index, 77);
+}
+
+#[test]
+fn recovery_lists_its_target_only_once_it_is_committed() {
+    let mut meta = Meta::new();
+    assert_eq!((meta.create(1, 2), meta.start(1)), (None, None));
+    let recover = |slots| {
+        let part = SlotMove {
+            slots,
+            recovery: Some(Recovery {
+                node: 1,
+                ..Recovery::default()
+            }),
+            ..SlotMove::default()
+        };
+        MoveChange::Recover(RecoverPartition {
+            partition: 1,
+            generation: 1,
+            parts: vec![part],
+        })
+    };
+    assert_eq!(meta.moves(recover(moving())), STALE, "it must cover all slots");
+    let all = meta.map().slots_of(PartitionId(1)).collect();
+    assert_eq!(meta.moves(recover(all)), None);
+    assert_eq!(meta.commit(1), STALE, "the earlier move is cancelled");
+
+    assert_eq!(meta.start(2), None);
+    let building = meta.map();
+    assert!(building.partition(PartitionId(3)).is_none() && !building.is_retired(PartitionId(3)));
+    assert_eq!((meta.abort(2), meta.start(2)), (None, None));
+    assert!(
+        meta.map().is_retired(PartitionId(3)),
+        "each attempt has its own target"
+    );
+    assert_eq!(meta.commit(3), None);
+
+    let map = meta.map();
+    assert_eq!(
+        map.partitions.iter().map(|known| known.id).collect::<Vec<_>>(),
+        [0, 2, 4]
+    );
+    assert_eq!(map.partition_of(SPACE.slot), PartitionId(4));
+    assert!(map.restore_epoch_of(SPACE.slot) > 1 && map.restore_epoch_of(types::Slot(4095)) == 1);
+    assert_eq!(
+        meta.outcomes(1)[1],
+        Some(false),
+        "the cancelled move's target gives the slots up"
+    );
 }

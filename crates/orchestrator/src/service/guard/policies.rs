@@ -4,7 +4,6 @@
 //! copy eventually, but an operator who has frozen the cluster must know that the freeze is in force. A change
 //! therefore returns only after every service that it affects has committed the new copy.
 
-use futures::StreamExt;
 use machine::record::meta::{Change as MetaChange, DeleteGuardPolicy};
 use node::{KeySpace, ServerError};
 use proto::v1;
@@ -13,8 +12,8 @@ use service_machine::command::SetPolicies;
 use service_machine::policy::GuardPolicy;
 
 use crate::reconciler::guard::policy_copy;
+use crate::service::Service;
 use crate::service::write::is_not_found;
-use crate::service::{Service, view};
 use crate::{is_service, service_name};
 
 /// See `Guard.PutPolicy`.
@@ -59,13 +58,13 @@ async fn commit(
                 .flatten()
                 .any(|policy| policy.applies_to(namespace, name))
     };
-    let pushes = futures::stream::iter(core.key_spaces(is_affected)).map(|space| async move {
-        let pushed = service.push_policies(&space, policy_copy(map, &space)).await;
-        pushed.err().map(|error| format!("{}: {error}", space.name))
-    });
+    let push = |space: KeySpace| async move { service.push_policies(&space, policy_copy(map, &space)).await };
     // An unavailable partition must not keep the policy from the others.
-    let results: Vec<Option<String>> = pushes.buffer_unordered(view::LIST_CONCURRENCY).collect().await;
-    let failures: Vec<&String> = results.iter().flatten().collect();
+    let results = core.visit_key_spaces(core.key_spaces(is_affected), push).await;
+    let failures: Vec<String> = results
+        .iter()
+        .filter_map(|(space, pushed)| Some(format!("{}: {}", space.name, pushed.as_ref().err()?)))
+        .collect();
     match failures.first() {
         None => Ok(v1::GuardPolicyResponse {
             services: results.len() as u32,

@@ -42,7 +42,7 @@ fn moved_replica_is_removed_once_replacement_catches_up() {
             .get_mut(&PartitionId(1))
             .expect("it is observed");
         group.caught_up.remove(&ReplicaId(99));
-        // Even with the grace period over and placement not frozen, neither replica is removed as surplus.
+        // Even though placement is not frozen, neither replica is removed as surplus.
         assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
         let group = model
             .observed

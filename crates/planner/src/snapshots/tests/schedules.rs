@@ -200,3 +200,27 @@ fn namespace_schedule_covers_only_its_partitions() {
     assert_eq!((begin.namespace, begin.partitions.len(), first), (5, 1, 2));
     assert!(!begin.with_set, "a partial set would be mistaken for a full one");
 }
+
+#[test]
+fn partial_set_keeps_the_interval_and_is_completed_when_the_quorum_returns() {
+    let is_due = |interval_ms, ended_ago_ms: u64, has_quorum: bool| {
+        let mut model = scheduled(ScheduleSettings {
+            interval_ms,
+            ..ScheduleSettings::default()
+        });
+        let job = &mut model.snapshots.jobs[1];
+        job.set_state(JobState::Failed);
+        job.with_set = true;
+        job.failed = 1;
+        job.manifest = "set".into();
+        job.ended_ms = model.now_ms - ended_ago_ms;
+        if !has_quorum {
+            model.partitions.leaderless_ms.insert(PartitionId(1), HOUR_MS);
+        }
+        due(&model).is_some()
+    };
+    assert!(is_due(HOUR_MS, 0, false), "no delay as after a failure");
+    assert!(!is_due(24 * HOUR_MS, HOUR_MS, false));
+    assert!(!is_due(24 * HOUR_MS, 59_999, true));
+    assert!(is_due(24 * HOUR_MS, 60_000, true));
+}

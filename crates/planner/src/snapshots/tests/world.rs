@@ -141,7 +141,7 @@ impl World {
     fn change(&mut self, change: meta::Change) {
         let command = machine::Command {
             slot: u32::from(Slot::PARTITION.0),
-            body: Some(Body::Meta(MetaCommand { change: Some(change) })),
+            body: Some(Body::Meta(Box::new(MetaCommand { change: Some(change) }))),
             ..machine::Command::default()
         };
         self.state.apply(self.clock_ms, command);

@@ -110,6 +110,10 @@ async fn most_advanced_survivor_campaigns_first() {
         !first(1, &[2, 3], &[(2, behind)]),
         "a voter that did not respond may be ahead"
     );
+    let two_of_five_dead = [(2, behind), (3, behind)];
+    assert!(first(1, &[2, 3, 4], &two_of_five_dead), "three of five can elect");
+    assert!(!first(1, &[2, 3, 4], &[(2, behind), (3, ahead)]));
+    assert!(!first(1, &[2, 3, 4], &[(2, behind)]));
     for other in 2..20 {
         let both = [
             first(1, &[other], &[(other, local)]),

@@ -15,11 +15,11 @@ use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
 
 /// One more node than the replication factor, so that a replica can move.
-const NODES_WITH_SPARE: usize = NODES + 1;
-const PARTITIONS: u32 = 2;
+pub(super) const NODES_WITH_SPARE: usize = NODES + 1;
+pub(super) const PARTITIONS: u32 = 2;
 const SIZE_MB: u64 = 1000;
 /// Delay after the bulk load, to let its background disk activity finish.
-const SETTLE: Duration = Duration::from_secs(15);
+pub(super) const SETTLE: Duration = Duration::from_secs(15);
 
 /// Moves a replica once per round, under puts at half of the peak rate.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
@@ -69,7 +69,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     })
 }
 
-async fn partition_of(system: &System, namespace: &str) -> anyhow::Result<PartitionId> {
+pub(super) async fn partition_of(system: &System, namespace: &str) -> anyhow::Result<PartitionId> {
     let all = partitions(&system.endpoints[0]).await?;
     let owner = all
         .iter()

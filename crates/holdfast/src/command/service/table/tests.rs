@@ -7,6 +7,13 @@ fn output() -> Output {
     Output::new(Format::Table)
 }
 
+fn list_of(view: v1::ServiceView) -> v1::ListServicesResponse {
+    v1::ListServicesResponse {
+        services: vec![view],
+        unavailable: Vec::new(),
+    }
+}
+
 fn view() -> v1::ServiceView {
     let rollout = v1::Rollout {
         from: 3,
@@ -72,7 +79,7 @@ fn view() -> v1::ServiceView {
 #[test]
 fn list_shows_ready_count_and_reason() {
     assert_eq!(
-        services(&output(), &[view()], &[1]),
+        services(&output(), &list_of(view()), &[1]),
         "NAME         DESIRED   PHASE      HEALTH     READY   VERSION   REASON\n\
          team-a/web   running   updating   degraded   1/2     4         instance 7: ended with status 1"
     );
@@ -155,7 +162,7 @@ fn operations_show_their_result() {
 fn list_and_describe_show_the_remedy() {
     let mut view = view();
     view.remedy = "holdfast service logs team-a/web".to_owned();
-    let list = services(&output(), &[view.clone()], &[1]);
+    let list = services(&output(), &list_of(view.clone()), &[1]);
     assert!(list.contains("NEXT") && list.ends_with(&view.remedy), "{list}");
     let text = service(&output(), &view, &ServiceSites::default(), &[], None, 0);
     let next = text.lines().find(|line| line.starts_with("next "));

@@ -3,7 +3,7 @@
 //! Invariant: a partition has at most one task at a time, and each waiting job gets exactly one result for it
 //! (`invariant::snapshots`).
 //!
-//! Do not reword the refusal messages or the `TooOld` failure text. Sessions cache the former and tasks store
+//! Do not reword the refusal messages or the failure texts. Sessions cache the former and tasks store
 //! the latter (see [`mod@crate::apply`]).
 
 use types::limits;
@@ -14,8 +14,8 @@ use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, NodeState};
 use crate::record::snapshot::{
-    self as records, Assign, AttemptReport, Fail, Failure, FailureCause, JobEvent, LatestSnapshot, Outcome,
-    Part, PartState, Report, RunningAttempt, Taken, Task, TaskAssignment, Waiter,
+    self as records, Assign, AttemptReport, Fail, Failure, FailureCause, Job, JobEvent, LatestSnapshot,
+    Outcome, Part, PartState, Report, RunningAttempt, Taken, Task, TaskAssignment, Waiter,
 };
 use crate::record::{Space, encode};
 use crate::view::ViewError;
@@ -38,6 +38,22 @@ impl JobsEdit<'_, '_> {
         });
         task.waiters.push(waiter);
         self.put(task_key(partition), encode(&task))
+    }
+
+    /// Fails a job's partition that has no quorum, without a task.
+    pub(super) fn skip_partition(&mut self, job: u64, partition: u32) -> Result<(), ViewError> {
+        let failure = Failure {
+            node: 0,
+            cause: FailureCause::NoQuorum as i32,
+            text: "partition has no quorum".to_owned(),
+        };
+        let part = Part {
+            partition,
+            state: PartState::Failed as i32,
+            failure: Some(failure),
+            ..Part::default()
+        };
+        self.finish_part(job, &part)
     }
 
     /// Removes a job from all tasks and returns the partitions that it was still waiting for.
@@ -127,7 +143,7 @@ impl JobsEdit<'_, '_> {
     }
 
     /// Records a failure and returns the task to waiting. The partition fails for jobs that reach the failure
-    /// limit.
+    /// limit, and for all jobs if it has no quorum.
     fn record_failure(&mut self, mut task: Task, failure: Failure) -> Result<(), ViewError> {
         let failure = Failure {
             text: truncate_text(&failure.text),
@@ -141,7 +157,9 @@ impl JobsEdit<'_, '_> {
         }
         task.failures.push(failure.clone());
         task.waiters.iter_mut().for_each(|waiter| waiter.failures += 1);
-        let at_limit = |waiter: &mut Waiter| waiter.failures as usize >= limits::SNAPSHOT_FAILURES;
+        let is_final = self.has_partial_sets() && failure.cause() == FailureCause::NoQuorum;
+        let at_limit =
+            |waiter: &mut Waiter| is_final || waiter.failures as usize >= limits::SNAPSHOT_FAILURES;
         let exhausted: Vec<Waiter> = task.waiters.extract_if(.., at_limit).collect();
         self.put_task(&task)?;
         for waiter in exhausted {
@@ -295,12 +313,27 @@ impl JobsEdit<'_, '_> {
             job.sent_bytes = job.sent_bytes.saturating_add(taken.sent_bytes);
             job.reused_bytes = job.reused_bytes.saturating_add(taken.reused_bytes);
         }
-        if job.taken == job.parts {
+        let has_ended = job.taken + job.failed == job.parts;
+        if job.taken == job.parts || (has_ended && self.allows_partial_set(&job)?) {
             let with_set = job.with_set;
             self.transition(&mut job, JobEvent::AllTaken { with_set })?;
-        } else if job.taken + job.failed == job.parts {
+        } else if has_ended {
             self.transition(&mut job, JobEvent::SomeFailed)?;
         }
         self.put(job_key(id), encode(&job))
+    }
+
+    /// Whether a job lacks only data partitions without a quorum. Any other failure is retried as a whole.
+    fn allows_partial_set(&self, job: &Job) -> Result<bool, ViewError> {
+        if !job.with_set || !self.has_partial_sets() {
+            return Ok(false);
+        }
+        let is_allowed = |part: &Part| {
+            let failure = part.failure.as_ref();
+            failure.is_none_or(|failure| part.partition != 0 && failure.cause() == FailureCause::NoQuorum)
+        };
+        Ok(records::parts(&self.context.overlay, job.id)?
+            .iter()
+            .all(is_allowed))
     }
 }

@@ -9,6 +9,7 @@ use crate::record::meta::{self, AddReplica, Bootstrap, MetaCommand, Node};
 use crate::record::snapshot::*;
 use crate::testing::{Replica, command, refusal_of};
 
+mod partial;
 mod schedules;
 
 /// A cluster with three nodes and three data partitions, which are placed on the first two nodes.
@@ -42,7 +43,7 @@ impl World {
     }
 
     fn change(&mut self, change: meta::Change) -> CommandResult {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         let reply = self.0.reply(command(Space::PARTITION, body));
         reply.result.expect("a reply has a result")
     }
@@ -483,7 +484,12 @@ fn snapshot_jobs_require_cluster_version_2() {
     let begin = Change::Begin(Begin::default());
     assert_eq!(world.send(begin.clone()), Err(RefusalKind::Stale));
     let change = meta::Change::Snapshots(Command { change: Some(begin) });
-    let meta_command = |change| command(Space::PARTITION, Body::Meta(MetaCommand { change: Some(change) }));
+    let meta_command = |change| {
+        command(
+            Space::PARTITION,
+            Body::Meta(Box::new(MetaCommand { change: Some(change) })),
+        )
+    };
     assert_eq!(
         crate::testing::min_cluster_version(&meta_command(change)),
         types::ClusterVersion(2)

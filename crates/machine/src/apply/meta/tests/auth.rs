@@ -80,9 +80,9 @@ fn full_store_accepts_only_changes_that_do_not_grow_it() {
     let violations = crate::Machine::CORE.check(&replica.view).unwrap();
     assert!(violations.iter().any(|text| text.contains("access control")));
     let mut put = |revision, bytes| {
-        let body = Body::Meta(MetaCommand {
+        let body = Body::Meta(Box::new(MetaCommand {
             change: Some(update(revision, &entries[..1], &[entry(0, "b", bytes)])),
-        });
+        }));
         let batch = crate::Batch {
             commands: vec![command(Space::PARTITION, body)],
             ..crate::Batch::default()
@@ -183,7 +183,7 @@ fn audit_rings_are_bounded_and_denials_never_evict_a_change() {
 #[test]
 fn entries_and_audit_log_need_their_cluster_version() {
     for change in [update(0, &[], &[]), Change::Audit(AuditBatch::default())] {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         assert_eq!(
             crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
             AUTH_SINCE

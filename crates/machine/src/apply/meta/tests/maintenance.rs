@@ -92,7 +92,7 @@ fn a_partition_has_one_pin_which_names_a_voter() {
 fn alarms_and_pins_need_their_cluster_version() {
     let pin = Change::PinLeader(LeaderPin::default());
     for change in [pin, set_alarm(1, 1, AlarmKind::NoSpace, true)] {
-        let body = Body::Meta(MetaCommand { change: Some(change) });
+        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
         assert_eq!(
             crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
             ALARMS_SINCE

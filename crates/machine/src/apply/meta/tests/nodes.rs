@@ -163,7 +163,7 @@ fn reply_carries_the_map_revision() {
     let mut replica = cluster();
     for frozen in [true, false, false] {
         let change = Some(Change::SetFrozen(SetFrozen { frozen }));
-        let body = Body::Meta(MetaCommand { change });
+        let body = Body::Meta(Box::new(MetaCommand { change }));
         let actual = replica.reply(command(Space::PARTITION, body)).revision;
         assert_eq!(actual as u64, revision(&replica));
     }

@@ -46,9 +46,9 @@ fn each_change_needs_the_cluster_version_and_advances_the_map_once() {
         (remove("east"), Err(RefusalKind::NotFound)),
         (delete("prod"), Err(RefusalKind::NotFound)),
     ] {
-        let body = Body::Meta(MetaCommand {
+        let body = Body::Meta(Box::new(MetaCommand {
             change: Some(next.clone()),
-        });
+        }));
         assert_eq!(
             crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
             SITES_SINCE
