@@ -17,7 +17,7 @@ RUN groupadd --system --gid 10001 holdfast \
  && useradd --system --uid 10001 --gid holdfast --home-dir /data --no-create-home --shell /usr/sbin/nologin holdfast \
  && install -d -o holdfast -g holdfast -m 0750 /data /etc/holdfast
 
-COPY docker/credentials.sh docker/entrypoint.sh docker/healthcheck.sh docker/holdfast /usr/local/bin/
+COPY docker/bootstrap.sh docker/credentials.sh docker/entrypoint.sh docker/healthcheck.sh docker/holdfast /usr/local/bin/
 COPY docker/hello.toml /usr/local/share/holdfast/
 
 USER holdfast

@@ -1,7 +1,8 @@
 # Three controllers on one machine. Run `make image && docker compose up -d` (or docker-compose), then:
 #   etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399 put hello world
 # The web console, which is read-only here, is at http://127.0.0.1:2381/console.
-# node-1 creates the cluster on its first start; the others join it. Each keeps its state in a named volume.
+# Each keeps its state in a named volume. node-1 creates the cluster if all three are empty, and otherwise an empty one joins.
+# On several machines, also give each its HOLDFAST_NODE_ZONE.
 #
 # `docker compose --profile demo up -d` adds two agents, a load balancer and the service in docker/hello.toml:
 #   curl 127.0.0.1:8080
@@ -34,6 +35,8 @@ services:
     hostname: node-1
     environment:
       HOLDFAST_NODE_NAME: node-1
+      HOLDFAST_JOIN: node-2:2380,node-3:2380
+      HOLDFAST_BOOTSTRAP: node-2:2381,node-3:2381
     ports: ["${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_PORT_1:-2379}:2379", "${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_HTTP_PORT_1:-2381}:2381"]
     volumes: ["node-1:/data"]
 

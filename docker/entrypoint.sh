@@ -6,6 +6,9 @@
 #
 #   HOLDFAST_NODE_NAME    the node's name and advertised host name (default: the container's host name)
 #   HOLDFAST_JOIN         comma-separated peer addresses of the cluster to join
+#   HOLDFAST_BOOTSTRAP    with HOLDFAST_JOIN, on the first controller: the HTTP addresses of all others. It creates the cluster
+#                         if none of them has one, and otherwise joins, as it must after the loss of its volume
+#   HOLDFAST_NODE_ZONE    the node's zone, across which replicas are spread
 #   HOLDFAST_PARTITIONS   a fixed number of partitions for a new cluster (default: 3, then automatic)
 #   HOLDFAST_SECTION_KEY  any other setting: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS
 set -euo pipefail
@@ -33,7 +36,9 @@ else
     if [ -z "${HOLDFAST_JOIN:-}" ]; then
         unset HOLDFAST_JOIN
         [ -e "$HOLDFAST_DATA_DIR/identity" ] || holdfast init
+    elif [ -n "${HOLDFAST_BOOTSTRAP:-}" ]; then
+        bootstrap.sh "$HOLDFAST_BOOTSTRAP"
     fi
 fi
-unset HOLDFAST_PARTITIONS
+unset HOLDFAST_BOOTSTRAP HOLDFAST_PARTITIONS
 exec holdfast serve "${arguments[@]}" "$@"

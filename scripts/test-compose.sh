@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Tests the image and docker-compose.yml. Starts three controllers and writes through each. Kills a container, keeps
 # writing, restarts it and checks that it catches up. Then kills a controller process and checks that Docker restarts
-# it. Starts the profile `demo` and sends requests to its service. Finally does that again in a new cluster with
-# docker-compose.secure.yml, and checks that only the exported credentials give access.
+# it. Removes the first controller's volume and checks that it joins. Starts the profile `demo` and sends requests to
+# its service. Finally does that again in a new cluster with docker-compose.secure.yml, and checks that only
+# the exported credentials give access.
 # Removes its containers and volumes on exit.
 # Usage: scripts/test-compose.sh PATH/TO/holdfast
 set -euo pipefail
@@ -175,6 +176,11 @@ write_through 3 third-3 20
 wait_for 60 "node 3 has all $total keys locally" sees 3 $total s
 wait_for 60 "no replica lags" caught_up
 wait_for 30 "all nodes report the same hash" same_hash
+
+"${compose[@]}" rm --stop --force node-1 >/dev/null 2>&1
+docker volume rm "${project}_node-1" >/dev/null
+"${compose[@]}" up -d 2>&1 | sed 's/^/    /'
+wait_for 120 "node 1 has joined after the loss of its volume, and reads all $total keys" sees 1 $total l
 
 export COMPOSE_PROFILES=demo
 "${compose[@]}" up -d 2>&1 | sed 's/^/    /'

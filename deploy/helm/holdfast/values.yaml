@@ -17,8 +17,8 @@ controller:
   enabled: true
   # Before lowering this, drain and remove the last controllers with `holdfast node`.
   replicas: 3
-  # Lets the first Pod create a cluster if its volume is empty and no cluster responds. Set it to false after
-  # the installation, so that a lost volume can never start a second cluster.
+  # Lets the first Pod create a cluster once all Pods have said that their volumes are empty. Set it to false after
+  # the installation, so that losing all volumes does not start an empty cluster.
   bootstrap: true
   # The initial number of partitions. With 0, the cluster splits and merges them by itself.
   partitions: 0

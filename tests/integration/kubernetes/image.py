@@ -33,6 +33,7 @@ def build(directory: Path, holdfast: Path | None) -> Path:
         programs["holdfast"] = holdfast
     for name, path in programs.items():
         shutil.copy(path, root / "bin" / name)
+    shutil.copy(Path(__file__).resolve().parents[3] / "docker/bootstrap.sh", root / "bin")
     if holdfast and shutil.which("strip"):
         subprocess.run(["strip", root / "bin/holdfast"], check=True)
     linked = subprocess.run(["ldd", *programs.values()], capture_output=True, text=True).stdout

@@ -2,6 +2,7 @@
 {{- $part := list . "controller" }}
 {{- $name := printf "%s-controller" .Release.Name }}
 {{- $values := .Values.controller }}
+{{- $zoneLabel := "topology.kubernetes.io/zone" }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "holdfast.metadata" $part | nindent 2 }}
@@ -31,6 +32,12 @@ spec:
           {{- else }}
           {{- include "holdfast.spread" $part | nindent 10 }}
           {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: {{ $zoneLabel }}
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "holdfast.selector" $part | nindent 14 }}
       containers:
         - {{- include "holdfast.container" $part | nindent 10 }}
           command:
@@ -38,17 +45,19 @@ spec:
             - -ec
             - |
               {{- if $values.bootstrap }}
+              {{- $others := include "holdfast.controllers" (list . 2381) | splitList "," | rest | join "," }}
               if [ "$HOLDFAST_NODE_NAME" = {{ $name }}-0 ] && [ ! -e "$HOLDFAST_DATA_DIR/identity" ]; then
-                # Status 3 means that no cluster is available.
-                status=0
-                holdfast status --timeout 5s --endpoints {{ include "holdfast.controllers" (list . 2379) }} \
-                  --cacert "$HOLDFAST_TLS_CA" --cert "$HOLDFAST_TLS_CERT" --key "$HOLDFAST_TLS_KEY" || status=$?
-                [ $status != 3 ] || holdfast init{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
+                bootstrap.sh {{ quote $others }}{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
               fi
               {{- end }}
+              [ -n "$HOLDFAST_NODE_ZONE" ] || unset HOLDFAST_NODE_ZONE
               exec holdfast serve
           env:
             - { name: HOLDFAST_NODE_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            {{- if not (hasKey $values.env "HOLDFAST_NODE_ZONE") }}
+            - name: HOLDFAST_NODE_ZONE
+              valueFrom: { fieldRef: { fieldPath: {{ printf "metadata.labels['%s']" $zoneLabel | quote }} } }
+            {{- end }}
             - { name: HOLDFAST_DATA_DIR, value: /data/holdfast }
             - { name: HOLDFAST_JOIN, value: {{ include "holdfast.controllers" (list . 2380) | quote }} }
             {{- range $listener, $port := dict "CLIENT" 2379 "PEER" 2380 "HTTP" 2381 }}
