@@ -33,6 +33,30 @@ groups:
         annotations:
           summary: "{{ $value }} partitions have no leader with a quorum."
           runbook_url: docs/operating/runbooks.md#lost-quorum
+      # Only the meta leader exports the gauges of the next three. A silent node is replaced after 10 minutes by default.
+      - alert: HoldfastNoFailureSurvivable
+        expr: |
+          min by (cluster) (holdfast_survivable_node_failures) == 0
+          and on (cluster) count by (cluster, instance) (holdfast_peer_state{state="alive"}) >= 2
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has three or more nodes, but one more failure can stop a partition."
+          runbook_url: docs/operating/runbooks.md#no-failure-survivable
+      - alert: HoldfastZoneCritical
+        expr: max by (cluster) (holdfast_critical_zones) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} zones cannot be lost without stopping a partition."
+          runbook_url: docs/operating/runbooks.md#critical-zone
+      - alert: HoldfastNodeLost
+        expr: max by (cluster) (holdfast_lost_nodes) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are marked as lost, and have neither returned nor been removed."
+          runbook_url: docs/operating/runbooks.md#lost-node
       - alert: HoldfastFrequentElections
         expr: max by (cluster) (holdfast_partition_term - min_over_time(holdfast_partition_term[15m])) > 10
         for: 5m

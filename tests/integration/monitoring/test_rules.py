@@ -28,6 +28,20 @@ CASES = {
         ('holdfast_partition_has_leader{partition="1"}', "0", "0"),
         ('holdfast_partition_has_leader{partition="1",instance="b"}', "0", "1"),
     ],
+    # A cluster of two nodes has one peer, and is not expected to survive a failure.
+    "NoFailureSurvivable": [
+        ("holdfast_survivable_node_failures", "0", "0"),
+        ('holdfast_peer_state{peer="2",state="alive"}', "1", "1"),
+        ('holdfast_peer_state{peer="2",state="dead"}', "0", "0"),
+        ('holdfast_peer_state{peer="3",state="alive"}', "0", "_"),
+        ('holdfast_peer_state{peer="1",state="alive",instance="b"}', "1", "1"),
+    ],
+    # The meta partition gets another leader five minutes before the end.
+    "ZoneCritical": [
+        ("holdfast_critical_zones", f"1x{MINUTES - 6} stale", f"0x{MINUTES - 6} stale"),
+        ('holdfast_critical_zones{instance="b"}', f"_x{MINUTES - 5} 1x5", f"_x{MINUTES - 5} 1x5"),
+    ],
+    "NodeLost": [("holdfast_lost_nodes", "1", BRIEFLY)],
     "FrequentElections": [('holdfast_partition_term{partition="1"}', "+1", "40x80 46x10")],
     "ReplicaLagging": [
         ('holdfast_partition_committed{partition="1",instance="b"}', "+60000", f"30000+60000x{MINUTES}"),
