@@ -31,6 +31,7 @@ R = TypeVar("R", bound=Message)
 
 CLUSTER_KEY = "holdfast-cluster"
 FORCE_KEY = "holdfast-force"
+ALLOW_PARTIAL_KEY = "holdfast-allow-partial"
 SESSION_KEY = "holdfast-session"
 RETRY_AFTER_KEY = "holdfast-retry-after-ms"
 HELD_BACK = "not sent, because the cluster is rejecting such requests for overload"
@@ -185,6 +186,7 @@ class Transport(client.Client):
         retry: Retry = Retry.ALWAYS,
         *,
         force: bool = False,
+        partial: bool = False,
         session: str = "",
         deadline: float | None = None,
     ) -> R:
@@ -198,6 +200,7 @@ class Transport(client.Client):
         uses_repository = rpc in ("Snapshots.ListSets", "Snapshots.GetSet", "Snapshots.PinSet")
         uses_repository |= rpc == "Snapshots.ListRestorableTimes" or rpc.startswith("Backups.")
         extra = [(FORCE_KEY, "true")] if force else []
+        extra += [(ALLOW_PARTIAL_KEY, "true")] if partial else []
         extra += [(SESSION_KEY, session)] if session else []
         limit = max(self.attempt_timeout, self.timeout / 2) if uses_repository else self.attempt_timeout
         window = self._windows.setdefault(rpc, Window())

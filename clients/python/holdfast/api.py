@@ -9,6 +9,7 @@ from typing import TypeVar
 from ._diagnostics import DiagnosticMethods
 from ._entities import EntityMethods
 from ._moves import MoveMethods
+from ._replication import ReplicationMethods
 from ._security import SecurityMethods
 from ._sites import SiteMethods
 from ._snapshots import SnapshotMethods
@@ -24,6 +25,7 @@ class Client(
     DiagnosticMethods,
     EntityMethods,
     MoveMethods,
+    ReplicationMethods,
     SecurityMethods,
     SiteMethods,
     SnapshotMethods,
@@ -96,6 +98,11 @@ class Client(
         """Returns the specification and status of the services in a namespace, by default in all."""
         request = pb.ListServicesRequest(namespace=namespace)
         return list(self._unary("Services.List", request, pb.ListServicesResponse).services)
+
+    def list_available_services(self, namespace: str = "") -> pb.ListServicesResponse:
+        """Like `list_services`, but names the services of an unavailable partition instead of failing."""
+        request = pb.ListServicesRequest(namespace=namespace)
+        return self._unary("Services.List", request, pb.ListServicesResponse, partial=True)
 
     def watch_service(
         self, name: str, *, namespace: str = "default"

@@ -122,6 +122,30 @@ class ApiTest(unittest.TestCase):
             self.assertEqual(self.client.set_auto_partitioning(enabled).enabled, enabled)
             self.assertEqual(self.client.auto_partitioning().enabled, enabled)
 
+    def test_replication(self):
+        client = self.client
+        before = client.replication()
+        self.addCleanup(client.set_replication, replace_after_ms=before.replace_after_ms)
+        self.assertEqual(before.voters, 3)
+        never = client.set_replication(replace_after_ms=0)
+        self.assertEqual((never.voters, never.replace_after_ms), (3, 0))
+        self.assertEqual(client.set_replication(voters=3), never)
+        self.assert_fails(Kind.INVALID, client.set_replication, voters=4)
+
+    def test_what_is_running_is_neither_removed_nor_recovered(self):
+        client = self.client
+        self.assert_fails(Kind.NOT_FOUND, client.remove_destroyed_node, 99)
+        self.assert_fails(Kind.REFUSED, client.remove_destroyed_node, client.status().node_id)
+        self.assert_fails(Kind.INVALID, client.recover_partition, 0, dry_run=True)
+        self.assert_fails(Kind.NOT_FOUND, client.recover_partition, 999, dry_run=True)
+        self.assert_fails(Kind.REFUSED, client.recover_partition, client.namespaces()[0].partition)
+
+    def test_available_services(self):
+        self.client.apply_service(self.name, self.spec())
+        self.addCleanup(self.client.delete_service, self.name)
+        listed = self.client.list_available_services("default")
+        self.assertIn(self.name, [view.name for view in [*listed.services, *listed.unavailable]])
+
     def test_another_cluster_rejects_the_client(self):
         self.assertEqual(self.client.status().cluster_id, int(self.client._cluster, 16))
         self.client._cluster = "0000000000000001"
