@@ -66,6 +66,9 @@ demo-outage: dev ## kill instances of a web service and Redis while all controll
 demo-elastic: test-binary ## add load and controllers until partitions split, then delete a prefix and restore it (about a minute)
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_elastic.py
 
+demo-zones: test-binary ## destroy one of three zones under load, let the cluster heal, destroy one more controller, and count the lost writes
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_zones.py
+
 build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
 	$(CARGO) build --profile dist --locked --workspace --bin holdfast
 
@@ -182,7 +185,7 @@ unittest_modules = -v $(if $(FILTER),-k $(FILTER)) $(or $(MODULES),$(basename $(
 
 test-demos: OUTAGE = 40
 # Those that use the test profile come first, because the last build wins.
-test-demos: test-examples demo-elastic demo demo-outage demo-redis ## run every demo and example of the manual
+test-demos: test-examples demo-elastic demo-zones demo demo-outage demo-redis ## run every demo and example of the manual
 
 test-examples: deps-test test-binary ## run the examples that no other suite runs, and check that none is left out: [FILTER=name]
 	$(TEST_BUILD) --example cluster
@@ -197,10 +200,10 @@ test-operations: test-binary ## repeat and combine renewals, restores, restarts 
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/operations \
 	python3 -m unittest $(call unittest_modules,tests/integration/operations)
 
-test-etcd-programs: test-binary ## run kube-apiserver and Patroni on three controllers and kill the leader
+test-etcd-programs: test-binary ## run kube-apiserver and Patroni through elections, moves and recoveries
 	@scripts/install-deps.sh integration
-	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
-	python3 -m unittest discover -v -s tests/integration
+	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast \
+	PYTHONPATH=tests/compat:tests/integration/operations python3 -m unittest discover -v -s tests/integration
 
 test-monitoring: test-binary ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
 	@scripts/install-deps.sh monitoring
@@ -244,17 +247,21 @@ test-chaos: CHAOS := --workload kv,register,set --nemesis power,kill --nodes 3 -
 # Only faults whose effect is nearly always observed, because two minutes inject each just a few times.
 test-chaos-secure: CHAOS := --secure --workload all --nodes 3 --time 2m --gap 500 2500 --rate 20 \
 	--nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe
+# The logs are short, so that successors need a full state transfer even on a slow machine.
+test-chaos-voters: CHAOS := --secure --workload kv,register,set --nodes 6 --voters 5 --zones 3 --partitions 2 --time 2m \
+	--log-entries 50 --gap 500 2500 --rate 10 --nemesis cut,destroy,kill,members,pause,power
 test-chaos-entities: CHAOS := --secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10 \
 	--nemesis cut,kill,pause,member-cut,member-kill,member-pause,member-restart
 test-chaos-archive: CHAOS := --workload archive,balancer,moves --nodes 3 --partitions 2 --time 1m --rate 20 \
 	--nemesis cut,kill,pause,power,repository
 test-chaos: ## kill real processes and drop their unsynced writes for 30 s (skipped without root and FUSE)
 test-chaos-secure: ## run all workloads under mixed faults for two minutes with TLS and authorization (skipped likewise)
+test-chaos-voters: ## destroy and replace controllers of a secure cluster with five voters for two minutes (skipped likewise)
 test-chaos-entities: ## kill, pause and cut off the members of entities and the controllers for a minute (skipped likewise)
 test-chaos-archive: ## move namespaces and restore them to random times under faults for a minute (skipped likewise)
 
 # An inconclusive run (status 2) found no violation but exercised too little, as on a busy machine. It gets a second try.
-test-chaos test-chaos-secure test-chaos-entities test-chaos-archive: chaos-programs
+test-chaos test-chaos-secure test-chaos-voters test-chaos-entities test-chaos-archive: chaos-programs
 	@if [ "$$(id -u)" = 0 ] && [ -e /dev/fuse ] && [ -e /dev/net/tun ]; then \
 	scripts/install-deps.sh chaos; \
 	run() { JEPSEN_NO_BUILD=1 jepsen/run $(CHAOS); }; \
@@ -306,12 +313,23 @@ recovery: ## measure how long requests pause after each kind of fault: ROUNDS=20
 	status=0; for load in "--partitions 1" "--partitions 64" "--partitions 64 --probers 64 --every 20"; do \
 	jepsen/run recovery $$load --rounds $(ROUNDS) || status=$$?; done; exit $$status
 
+# The part `release` compares with the optimised binary of this commit, which is built once.
+BENCH_RELEASE := a3f745fc
+BENCH_RELEASE_BIN := $(dir $(CARGO_TARGET_DIR))releases/$(BENCH_RELEASE)/holdfast-dist
+
+$(BENCH_RELEASE_BIN):
+	sources=$$(mktemp -d); target=$(CARGO_TARGET_DIR)-$(BENCH_RELEASE); trap 'rm -rf "$$sources" "$$target"' EXIT; \
+	git archive $(BENCH_RELEASE) | tar -x -C "$$sources"; \
+	make -C "$$sources" build CARGO_TARGET_DIR="$$target"; \
+	install -D "$$target/dist/holdfast" $@
+
+bench: $(if $(ALL)$(findstring release,$(ONLY)),$(BENCH_RELEASE_BIN))
 bench: build deps-test ## measure the headline figures (45 to 55 minutes; ONLY=snapshots,idle,... or ALL=1 for others) and write docs/benchmarks.md
 	@scripts/install-deps.sh bench chaos recipes
 	$(CARGO) build --profile dist --locked --workspace --bin bench
 	PATH="$$PATH:$(TOOLS)" $(CARGO_TARGET_DIR)/dist/bench --holdfast $(BIN) --s3 $(TOOLS)/../optimised/bin/s3s-fs \
 	$$([ ! -x $(TOOLS)/etcd-newest ] || echo --etcd $(TOOLS)/etcd-newest) --etcd $(TOOLS)/etcd-3.5.1 \
-	--python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY)) $(if $(ALL),--all)
+	--released $(BENCH_RELEASE_BIN) --python $(TOOLS)/../ray/bin/python --out docs/benchmarks.md $(if $(ONLY),--only $(ONLY)) $(if $(ALL),--all)
 
 deps: ## install missing build dependencies
 	@scripts/install-deps.sh build

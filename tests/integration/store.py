@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import base64
+import itertools
 import json
 import signal
 import ssl
 import unittest
 import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from harness import Controller, Process, Sandbox, require, until
+
+# More than a new partition, or one without clients, has held.
+ELECTIONS = 5
 
 
 def request(url: str, body: object = None, **options: Any) -> Any:
@@ -90,3 +97,61 @@ class StoreTest(unittest.TestCase):
         node.start(self.sandbox.binary)
         node.wait_ready()
         self.sandbox.wait_replicated(3)
+
+    def home(self, namespace: str = "default") -> Any:
+        """Returns the partition that holds a namespace."""
+        partitions = self.sandbox.json("partition", "list")["partitions"]
+        return next(partition for partition in partitions if namespace in partition["namespaces"])
+
+    def gateway(self, method: str, body: object, namespace: str = "default") -> Any:
+        url = f"{self.scheme}://{self.sandbox.controllers[0].client}/v3/{method}"
+        return request_json(url, body, tls=self.admin_tls, headers={"holdfast-namespace": namespace})
+
+    def reported_term(self) -> int:
+        response = self.wait("a read succeeds", lambda: self.gateway("kv/range", {"key": "AA=="}))
+        return int(response["header"]["raft_term"])
+
+    def add_heavy_neighbour(self) -> None:
+        """Makes the default namespace the lighter part of its partition, which a split moves."""
+        for name in (f"neighbour-{number}" for number in itertools.count()):
+            self.sandbox.output("namespace", "create", name)
+            if self.home(name)["id"] == self.home()["id"]:
+                break
+        for number in range(8):
+            key, value = (base64.b64encode(data).decode() for data in (b"%d" % number, bytes(500_000)))
+            self.gateway("kv/put", {"key": key, "value": value}, name)
+
+    def hold_elections(self, write: Callable[[], object]) -> None:
+        def transfer() -> str:
+            home = self.home()
+            followers = [replica["node"] for replica in home["replicas"] if replica["role"] == "follower"]
+            assert followers, home
+            return self.sandbox.output("partition", "transfer", home["id"], "--to", followers[0])
+
+        for _ in range(ELECTIONS):
+            self.wait("another node leads", transfer)
+            write()
+
+    def elections_and_moves(self, write: Callable[[], object]) -> Iterator[str]:
+        """Moves the default namespace by a split, a merge and a move, and yields the name of each afterwards.
+
+        Elections precede each, so that the namespace always arrives in a partition with a lower term.
+        """
+        self.add_heavy_neighbour()
+        quiet = next(partition for partition in (1, 2) if partition != self.home()["id"])
+        for name in ["split", "merge", "move"]:
+            self.hold_elections(write)
+            source, term = self.home()["id"], self.reported_term()
+            command = {
+                "split": ["partition", "split", source],
+                "merge": ["partition", "merge", source, "--into", quiet],
+                "move": ["namespace", "move", "default"],
+            }[name]
+            with ThreadPoolExecutor(1) as pool:
+                moving = pool.submit(self.sandbox.json, *command)
+                while not moving.done():
+                    write()
+            self.assertIn("default", moving.result()["namespaces"])
+            write()
+            yield name
+            self.assertGreaterEqual(self.reported_term(), term, f"the {name} lowered the term")

@@ -147,6 +147,24 @@ class KubernetesTest(StoreTest):
                 self.assertEqual(seen, [("ADDED", name) for name in created[first:]])
         self.assertEqual(self.names(), created)
 
+    def test_writes_continue_through_elections_and_moves(self) -> None:
+        self.start_api_server()
+        version = self.api(CONFIG_MAPS)["metadata"]["resourceVersion"]
+        url = f"https://{self.address}{CONFIG_MAPS}?watch=true&resourceVersion={version}"
+        watch = request(url, headers=HEADERS, tls=self.tls)
+        self.addCleanup(watch.close)
+        created: list[str] = []
+
+        def write() -> None:
+            created.append(f"map-{len(created):05}")
+            # No request may fail, so none is retried.
+            self.api(CONFIG_MAPS, {"metadata": {"name": created[-1]}})
+            event = json.loads(watch.readline())
+            self.assertEqual((event["type"], event["object"]["metadata"].get("name")), ("ADDED", created[-1]))
+
+        for move in self.elections_and_moves(write):
+            self.assertEqual(self.names(), created, f"after the {move}")
+
     def test_objects_and_watches_survive_leader_kills(self) -> None:
         api_server = self.start_api_server()
         version = self.api(CONFIG_MAPS)["metadata"]["resourceVersion"]

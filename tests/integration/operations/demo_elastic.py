@@ -1,15 +1,14 @@
 """`make demo-elastic`: a cluster under load grows and splits, and a deleted prefix is restored."""
 
-import base64
 import datetime
 import http.client
 import itertools
-import json
 import os
 import sys
 import threading
 import time
 
+from demonstration import Keys, encoded, say, show
 from harness import Sandbox, until
 
 TENANTS = [f"tenant-{number}" for number in range(16)]
@@ -21,38 +20,6 @@ SETTINGS = [
     "snapshots.archive=true",
     "snapshots.archive_interval_ms=1000",
 ]
-STARTED = time.monotonic()
-
-
-def say(text):
-    print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
-
-
-def encoded(data):
-    return base64.b64encode(data).decode()
-
-
-class Keys:
-    """A client of etcd's JSON gateway that never retries."""
-
-    def __init__(self, address):
-        self.connection = http.client.HTTPConnection(address, timeout=30)
-
-    def call(self, namespace, method, **request):
-        self.connection.request(
-            "POST", f"/v3/kv/{method}", json.dumps(request), {"holdfast-namespace": namespace}
-        )
-        response = self.connection.getresponse()
-        body = response.read()
-        if response.status != 200:
-            raise OSError(f"{method}: {response.status} {body}")
-        return json.loads(body)
-
-    def on_orders(self, namespace, method):
-        return self.call(namespace, method, key=encoded(b"orders/"), range_end=encoded(b"orders0"))
-
-    def orders(self, namespace):
-        return {pair["key"]: pair["value"] for pair in self.on_orders(namespace, "range").get("kvs", [])}
 
 
 class Load(threading.Thread):
@@ -75,11 +42,6 @@ class Load(threading.Thread):
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(repr(error))
                 self.keys.connection.close()
-
-
-def show(sandbox, *command):
-    say("$ holdfast " + " ".join(command))
-    print(sandbox.output(*command), flush=True)
 
 
 def wait_for_splits(sandbox, count):
