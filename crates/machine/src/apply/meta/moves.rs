@@ -180,6 +180,10 @@ impl Edit<'_, '_> {
             _ => return refuse(RefusalKind::Stale, format!("attempt {epoch} was aborted")),
         };
         self.check_no_set()?;
+        // The target's only replica must not be on a node that was removed while it built it.
+        if let Some(recovery) = entry.recovery {
+            self.node(recovery.node)?;
+        }
         let partition = entry.target;
         let location = Location {
             partition: PartitionId(partition),
