@@ -162,6 +162,14 @@ const COMMENTS: &[(&str, &str)] = &[
     ),
     ("name", "Display name. Empty means node-<id>."),
     (
+        "zone",
+        "Controllers that may fail together, such as those of one rack, have the same zone.",
+    ),
+    (
+        "replaces",
+        "Name or ID of a dead controller whose replicas are replaced as soon as this one has joined.",
+    ),
+    (
         "data_dir",
         "Directory for persistent state. Use the disk with the fastest fsync.",
     ),

@@ -227,7 +227,7 @@ async fn maintenance_and_members() {
     let mut c = running.client.clone();
     c.put("a", "1", None).await.expect("put");
     let status = c.status().await.expect("status");
-    assert!(status.version().starts_with("3.5.") && status.leader() == 1 && status.raft_term() > 0);
+    assert!(status.version().starts_with("3.6.") && status.leader() == 1 && status.raft_term() > 0);
     assert!(status.db_size() > 0 && status.raft_index() > 0);
     let members = c.member_list().await.expect("members");
     assert_eq!(members.members().len(), 1);

@@ -144,7 +144,10 @@ fn assert_unknown_names_are_reported(program: &Cli) -> Result<()> {
     ];
     program.check("service list --namespace nowhere", 1, &parts)?;
     let nothing = program.json("service list --namespace default")?;
-    ensure!(nothing == json!({ "services": [] }), "{nothing}");
+    ensure!(
+        nothing == json!({ "services": [], "unavailable": [] }),
+        "{nothing}"
+    );
     Ok(())
 }
 
