@@ -30,9 +30,9 @@ const COUNTS: [(&str, &[&str], &str); 3] = [
 /// The budgets for one put on each path, including building the request. They are up to a seventh above the
 /// figures in `docs/performance.md`.
 const PATH_BUDGETS: [(&str, [u64; 3]); 4] = [
-    ("codec", [6000, 10, 1150]),
-    ("apply", [34_700, 32, 6100]),
-    ("state", [69_500, 44, 8340]),
+    ("codec", [6000, 10, 650]),
+    ("apply", [34_700, 32, 5800]),
+    ("state", [69_500, 44, 8100]),
     ("log", [22_700, 20, 2800]),
 ];
 /// The budgets of instructions that differ with a prebuilt RocksDB, which has other compiler flags.
