@@ -79,10 +79,27 @@ async fn second_snapshot_is_incremental_and_both_verify() -> Result<()> {
     native::on_stable_cluster(8, take_two_snapshots).await
 }
 
+/// After 1 MiB of history, a partition moves it to a column family of its own, and the next snapshot uploads it again.
+/// Waits until every replica of partition 1 has added that family.
+async fn wait_for_history_family(cluster: &Cluster) -> Result<()> {
+    until("the history has its own column family", TIMEOUT, || async {
+        for node in &cluster.nodes {
+            let mut grep = Command::new("grep");
+            grep.args(["-rqs", "--include=OPTIONS-*", r#"CFOptions "history""#]);
+            grep.arg(storage::partitions_path(&node.data).join("1"));
+            ensure!(grep.status()?.success(), "not in {}", node.data.display());
+        }
+        Ok(Some(()))
+    })
+    .await
+}
+
 async fn take_two_snapshots(cluster: &Cluster) -> Result<()> {
     // Only the same node can reuse files, and a node is passed over once it has become the leader.
     cluster.holdfast(0, &["partitions", "freeze"])?;
-    put(cluster, 0..400).await?;
+    put(cluster, 0..120).await?;
+    wait_for_history_family(cluster).await?;
+    put(cluster, 120..400).await?;
     let taken = cluster.json(0, &CREATE)?;
     // Logs are written in the background.
     let is_traced = || async { assert_traced(cluster, &taken).map(Some) };
