@@ -5,11 +5,15 @@
 #   member        exists once the data is the group's
 #   incomplete    exists while the data is being replaced, with the position that the member had received
 #   password      the administrator's password, as the primary accepts it; a new one reaches the replicas first
+#   hook_password the password of the account with which hooks reach a server that has no free connection
 #   settings.cnf  the last settings that were valid; `started.cnf` has those of the running server
 #   aside         dumps of data that was replaced, but may have commits that no other member has
 #
 # A read-only server still logs FLUSH, with a GTID. So only the primary logs in domain 0, and every other member in a
 # local domain of its own. Local domains count in no position, and followers skip them.
+#
+# Clients can take every connection of the socket and the first port. The second port has a limit of its own, so replicas
+# use it, and so do hooks that the socket refuses.
 set -eu
 cd "$HOLDFAST_DATA"
 # shellcheck source=/dev/null
@@ -24,14 +28,46 @@ FIRST_LOCAL_DOMAIN=2147483648
 LOCAL_DOMAIN=$((FIRST_LOCAL_DOMAIN + SERVER_ID))
 # The variable is 0 or 1 before MariaDB 12, and a name since.
 IS_READ_ONLY="concat(@@read_only) not in ('0', 'OFF')"
+HOOK_USER='holdfast hooks'
+IS_CLIENT="host <> 'localhost' and user <> '$HOOK_USER'"
 # No global default may fail, block or mislead the recipe's statements, or log the passwords in them.
 SESSION="set sql_mode = '', max_statement_time = 0, lock_wait_timeout = 86400, autocommit = 1, sql_safe_updates = 0,
     sql_select_limit = 18446744073709551615, sql_big_selects = 1, sql_log_off = 1, slow_query_log = 0;
     set session transaction read write"
 
 fail() { echo "$*" >&2; exit 1; }
-# The socket needs no TLS, whose handshake would cost more than the statement.
-client() { mariadb --no-defaults --skip-ssl -S db.sock -u "$(id -un)" --init-command="$SESSION" "$@"; }
+
+# Runs a client program against this member, for at most `time_limit` seconds if that is set. The socket needs no TLS, whose
+# handshake would cost more than the statement.
+locally() (
+    program="${time_limit:+timeout $time_limit} $1 --no-defaults"
+    shift
+    { error=$($program --skip-ssl -S db.sock -u "$(id -un)" "$@" 2>&1 >&3) && status=0 || status=$?; } 3>&1
+    # Only a refused connection is tried again, because the program has then read no input.
+    case $error in "ERROR 1040 "* | "mariadb-dump: Got error: 1040:"*)
+        [ -z "${PORT_REPLICATION:-}" ] || ! MYSQL_PWD=$(cat hook_password) $program -h "$HOLDFAST_ADDRESS" -P "$PORT_REPLICATION" \
+            --protocol=tcp -u "$HOOK_USER" ${TLS_CERTIFICATE:+--ssl} --disable-ssl-verify-server-cert "$@" || exit 0
+    esac
+    [ -z "$error" ] || printf '%s\n' "$error" >&2
+    exit "$status"
+)
+
+# Runs a client program against the primary.
+remotely() (
+    program=$1
+    shift
+    exec "$program" --no-defaults -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} \
+        --disable-ssl-verify-server-cert "$@"
+)
+
+# A primary of version 1 has no second port, and a firewall may block it.
+choose_primary_port() {
+    [ -n "${PRIMARY_PORT_REPLICATION:-}" ] || return 0
+    ! remotely mariadb-admin -P "$PRIMARY_PORT_REPLICATION" --connect-timeout=2 ping >/dev/null 2>&1 ||
+        PRIMARY_PORT=$PRIMARY_PORT_REPLICATION
+}
+
+client() { locally mariadb --init-command="$SESSION" "$@"; }
 sql() { client -N -B -e "$1"; }
 is_read_only() { [ "$(sql "select $IS_READ_ONLY")" = 1 ]; }
 replica_status() { client -e 'show slave status\G' | awk -v name="$1:" '$1 == name { $1 = ""; print substr($0, 2) }'; }
@@ -87,8 +123,12 @@ start() {
         mv db.new db
     fi
     [ ! -d aside ] || find aside -type f -mmin +$((${PARAMETER_KEEP_DISCARDED_DAYS:-7} * 24 * 60)) -exec rm {} +
+    # The prefix satisfies the plugins that check passwords.
+    [ -s hook_password ] || (umask 077 && echo "Aa1-$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')" >hook_password)
+    ! grep -q '^extra[-_]port=' started.cnf || PORT_REPLICATION=
     exec mariadbd --defaults-file="$PWD/started.cnf" --user="$(id -un)" --basedir="$BASE" --datadir="$PWD/db" \
         --socket="$PWD/db.sock" --pid-file="$PWD/server.pid" --bind-address="$HOLDFAST_ADDRESS" --port="$PORT" \
+        ${PORT_REPLICATION:+"--extra-port=$PORT_REPLICATION" --extra-max-connections=100} \
         --server-id="$SERVER_ID" --gtid-domain-id="$LOCAL_DOMAIN" --read-only --skip-slave-start --log-bin=bin \
         --relay-log=relay --log-slave-updates --gtid-strict-mode --rpl-semi-sync-slave-enabled \
         --rpl-semi-sync-master-wait-point=AFTER_SYNC --rpl-semi-sync-master-timeout=4000000000 \
@@ -140,10 +180,11 @@ server_state() {
 }
 
 # Each member has the declared accounts without the binary log, because a logged statement would wait for a replica. Only
-# the local user may write while the server is read-only.
+# the hooks may write while the server is read-only.
 account_statements() {
     printf '%s\n' "set sql_log_bin = 0;" \
         "grant all on *.* to $(quoted "$(id -un)")@localhost identified via unix_socket with grant option;" \
+        "grant all on *.* to '$HOOK_USER' identified by '$(cat hook_password)' with grant option;" \
         "grant all on *.* to admin identified by $(quoted "$SECRET_PASSWORD") with grant option;" \
         "revoke read_only admin on *.* from admin;"
     printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
@@ -180,6 +221,7 @@ reconfigure() {
 # and stops replicating. The agent then runs `follow`.
 renew_replication_password() {
     [ -s password ] && [ "$(cat password)" != "$SECRET_PASSWORD" ] && [ "$(replica_status Slave_IO_Running)" = Yes ] || return 0
+    choose_primary_port
     if ! echo 'do 1' | on_primary 2>/dev/null; then
         MYSQL_PWD=$(cat password)
         printf '%s\n' "set sql_log_bin = 0; alter user admin identified via mysql_native_password using" \
@@ -198,18 +240,18 @@ disconnect() {
 }
 
 # An open statement would keep the server from becoming read-only.
-disconnect_clients() { disconnect "host <> 'localhost'" || true; }
+disconnect_clients() { disconnect "$IS_CLIENT" || true; }
 
 # Until the hook ends, disconnects the clients of a read-only server whenever replication or the hook waits for a lock.
 keep_unblocked() {
     [ -z "${unblocker:-}" ] || return 0
     is_blocked="select $IS_READ_ONLY and (exists (select 1 from information_schema.innodb_lock_waits)
         or exists (select 1 from information_schema.processlist
-            where (user = 'system user' or host = 'localhost') and state like 'Waiting for %lock'))"
+            where (user = 'system user' or not ($IS_CLIENT)) and state like 'Waiting for %lock'))"
     # The second condition finds a backup's dump, which holds locks too.
     while sleep 0.5 && kill -0 $$; do
         [ "$(sql "$is_blocked")" != 1 ] ||
-            disconnect "host <> 'localhost' or info like 'SELECT /*!40001 SQL_NO_CACHE */%'" || true
+            disconnect "$IS_CLIENT or info like 'SELECT /*!40001 SQL_NO_CACHE */%'" || true
     done >/dev/null 2>&1 &
     unblocker=$!
     trap 'kill $unblocker 2>/dev/null' EXIT
@@ -243,8 +285,7 @@ fence() {
     await_server
     # Commits that wait for a replica keep it from becoming read-only, and releasing them would acknowledge them.
     was_read_only=$(sql "select $IS_READ_ONLY")
-    if [ "$was_read_only" = 0 ] &&
-        ! timeout 5 mariadb --no-defaults --skip-ssl -S db.sock -u "$(id -un)" --init-command="$SESSION" -e 'set global read_only = 1'; then
+    if [ "$was_read_only" = 0 ] && ! (time_limit=5 && sql 'set global read_only = 1'); then
         kill -s KILL "$(cat server.pid)"
         fail "ended the server, which did not become read-only"
     fi
@@ -303,10 +344,7 @@ attach() {
 }
 
 # Runs the statements on standard input.
-on_primary() {
-    mariadb --no-defaults -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} \
-        --disable-ssl-verify-server-cert --init-command="$SESSION" --skip-print-query-on-error -N -B
-}
+on_primary() { remotely mariadb --init-command="$SESSION" --skip-print-query-on-error -N -B; }
 
 keep_password() { (umask 077 && printf %s "$SECRET_PASSWORD" >password); }
 
@@ -343,6 +381,7 @@ set_start_position() {
 
 follow() {
     await_server
+    choose_primary_port
     choose_password
     error=$(replica_status Last_SQL_Error)
     if [ -n "$error" ] && [ ! -e incomplete ]; then
@@ -360,7 +399,7 @@ follow() {
         [ "$HOLDFAST_TAIL" = unacknowledged ] || set_aside
     fi
     echo "copying the primary at $PRIMARY_HOST:$PRIMARY_PORT"
-    dump_all 1 -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} --disable-ssl-verify-server-cert >copy.sql
+    dump_all remotely --gtid --master-data >copy.sql
     replace_data copy.sql
     rm copy.sql
     alter_events ENABLED 'disable on slave'
@@ -371,16 +410,16 @@ set_aside() {
     mkdir -p aside
     aside=aside/$(date -u +%Y%m%dT%H%M%SZ).sql
     echo "dumping the old data to $HOLDFAST_DATA/$aside, because it may have commits that the primary lacks"
-    dump_local >"$aside"
+    dump_all locally >"$aside"
     sync "$aside"
 }
 
-# The first argument is 1 to include the replication position, and the others say where to connect.
+# The first argument is `locally` or `remotely`, and the others are options of the dump.
 dump_all() {
-    position=$1
+    where=$1
     shift
     # A view whose tables have changed beneath it can be neither dumped nor loaded.
-    invalid=$(mariadb --no-defaults "$@" -N -B -r -e "select concat(table_schema, '.', table_name) from information_schema.views
+    invalid=$($where mariadb -N -B -r -e "select concat(table_schema, '.', table_name) from information_schema.views
         where table_schema not in ('mysql', 'sys')
         except select concat(table_schema, '.', table_name) from information_schema.columns")
     while IFS= read -r view; do
@@ -388,16 +427,14 @@ dump_all() {
     done <<END
 $invalid
 END
-    [ "$position" = 0 ] || set -- "$@" --gtid --master-data
-    mariadb-dump --no-defaults --max-statement-time=0 --all-databases --single-transaction --routines --events --hex-blob --dump-history \
-        --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos  "$@"
+    $where mariadb-dump --max-statement-time=0 --all-databases --single-transaction --routines --events --hex-blob --dump-history \
+        --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos "$@"
 }
-dump_local() { dump_all 0 --skip-ssl -S db.sock -u "$(id -un)"; }
-dump() { dump_local >"$HOLDFAST_BACKUP_FILE"; }
+dump() { dump_all locally >"$HOLDFAST_BACKUP_FILE"; }
 
 # A restore drill reads every row.
 check() {
-    dump_local >/dev/null
+    dump_all locally >/dev/null
     sql "select concat('read all rows of ', count(*), ' tables') from information_schema.tables
         where table_type <> 'VIEW' and table_schema not in ('mysql', 'sys', 'information_schema', 'performance_schema')"
 }
