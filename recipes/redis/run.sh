@@ -35,8 +35,12 @@ choose_password() {
     fi
 }
 
-# A replica of itself accepts no writes and feeds no replica. Every start is in that state, so a primary that has lost its data
-# cannot pass the loss on.
+# A replica of itself accepts no writes and feeds no replica. With TLS it would block for five seconds at a time, waiting for its
+# own reply, so it then replicates from a port on which nothing can listen.
+FENCE_PORT=$PORT
+[ -z "${TLS_CA:-}" ] || FENCE_PORT=0
+
+# Every start is fenced, so a primary that has lost its data cannot pass the loss on.
 start() {
     keep_password
     use_password
@@ -45,7 +49,7 @@ start() {
     touch restarted
     rm -f leading
     keep_marking &
-    exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" <<END
+    exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" <<END
 $config
 END
 }
@@ -85,7 +89,7 @@ probe() {
         sub(/^holdfast_marker_/, "") { marker = $0 }
         END {
             if ("refusing" in info) { print "refusing=true"; exit }
-            upstream = info["master_host"] ":" info["master_port"]
+            upstream = info["master_host"] ":" (info["master_port"] == "0" ? ENVIRON["PORT"] : info["master_port"])
             is_fenced = upstream == ENVIRON["HOLDFAST_ADDRESS"] ":" ENVIRON["PORT"]
             if (info["loading"] && is_fenced) {
                 print "still loading its data" > "/dev/stderr"
@@ -115,7 +119,7 @@ take_role() {
 fence() {
     rm -f leading
     unblock
-    redis replicaof "$HOLDFAST_ADDRESS" "$PORT"
+    redis replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT"
 }
 
 promote() {

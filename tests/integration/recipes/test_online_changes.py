@@ -103,6 +103,8 @@ class OnlineChanges:
         self.assertTrue(self.accepts(self.admin, AWKWARD))
         logs = [(service.home(member) / "log").read_text() for member in service.members()]
         self.assertNotIn(AWKWARD, "".join(logs))
+        # What a fenced Redis logs after it has been blocked by a connection to itself.
+        self.assertNotIn("Failed to read response", "".join(logs))
 
     def create_certificate(self, subject: str, names: tuple[str, ...]) -> None:
         self.deployment.set_certificate(subject, names)
