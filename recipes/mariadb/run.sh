@@ -53,6 +53,7 @@ locally() (
 )
 
 # Runs a client program against the primary.
+# shellcheck disable=SC2153 # The agent sets PRIMARY_HOST.
 remotely() (
     program=$1
     shift
