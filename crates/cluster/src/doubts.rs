@@ -2,7 +2,8 @@
 //!
 //! A leader's match index stays plausible in a quiet partition long after the link to a voter has broken, or the voter's disk
 //! was rolled back. Both voters may well answer the node that assesses the cluster. What the cluster survives is therefore
-//! assessed without them. Placement does not use this, because moving replicas repairs no network.
+//! assessed without them. They get no leadership either. The placement of replicas does not use this, because moving
+//! them repairs no network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,6 +53,7 @@ impl Doubts {
             let silent = report
                 .silent_peers
                 .iter()
+                .chain(&report.one_way_peers)
                 .filter(|peer| peer.silent_ms >= BROKEN_AFTER_MS);
             let peers = silent.map(|peer| NodeId(peer.node)).filter(is_running);
             doubts
@@ -176,6 +178,18 @@ mod tests {
                 "{problems}"
             );
         }
+    }
+
+    #[test]
+    fn link_that_works_in_one_direction_is_broken() {
+        let (counted, problems) = assess(|report| {
+            report.one_way_peers.push(SilentPeer {
+                node: 1,
+                silent_ms: 5000,
+            })
+        });
+        assert_eq!(counted, [1, 2]);
+        assert!(problems.starts_with("nodes 1 and 3 cannot"), "{problems}");
     }
 
     #[test]

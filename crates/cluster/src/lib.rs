@@ -10,6 +10,7 @@ mod balancer;
 mod consistency;
 mod diagnostics;
 mod doubts;
+mod failed_targets;
 mod housekeeping;
 mod membership;
 mod moves;

@@ -21,6 +21,7 @@ use types::{NodeId, PartitionId};
 
 use crate::balancer::Balancer;
 use crate::doubts::Doubts;
+use crate::failed_targets::FailedTargets;
 use crate::observe::{observed, silences, without_stale_leaders};
 use crate::survivability::Gauges;
 
@@ -42,6 +43,7 @@ pub struct LeaderMove {
 pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>, gauges: Gauges) {
     let mut changed = core.map_changed();
     let mut presence = PresenceTracker::default();
+    let mut failed = FailedTargets::default();
     loop {
         changed.mark_unchanged();
         let leads = core.leads(PartitionId::META);
@@ -49,7 +51,7 @@ pub(crate) async fn run(core: Arc<Core>, balancer: Arc<Balancer>, gauges: Gauges
             presence = PresenceTracker::default();
             gauges.clear();
         }
-        let busy = leads && reconcile(&core, &balancer, &gauges, &mut presence).await;
+        let busy = leads && reconcile(&core, &balancer, &gauges, &mut presence, &mut failed).await;
         tokio::select! {
             _ = changed.changed(), if leads && !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
             () = core.leadership_changed().notified(), if !busy => tokio::time::sleep(BUSY_INTERVAL / 5).await,
@@ -64,6 +66,7 @@ async fn reconcile(
     balancer: &Balancer,
     gauges: &Gauges,
     presence: &mut PresenceTracker,
+    failed: &mut FailedTargets,
 ) -> bool {
     if core.refresh_map().is_err() {
         return false;
@@ -109,9 +112,10 @@ async fn reconcile(
             tracing::warn!(%node, %error, "failed to change a node's presence; retrying");
         }
     }
-    gauges.set(&map, &Doubts::of_links(&reports).discount(observed_state.clone()));
+    let dependable = Doubts::of_links(&reports).discount(observed_state);
+    gauges.set(&map, &dependable);
     if !planned && !frozen {
-        let moved = balance(core, &observed_state).await;
+        let moved = balance(core, dependable, failed).await;
         return unsettled || moved;
     }
     planned || unsettled
@@ -195,13 +199,14 @@ fn to_change(step: &Step) -> ReplicaChange {
     }
 }
 
-async fn balance(core: &Core, observed_state: &ObservedCluster) -> bool {
+async fn balance(core: &Core, mut observed_state: ObservedCluster, failed: &mut FailedTargets) -> bool {
     // A leader is pinned before it moves, so this map has the pin of every transfer that was observed.
     if core.refresh_map().is_err() {
         return false;
     }
     let map = core.map();
-    let mut plan = plan_leaders(&map, observed_state, &PlacementPolicy::default());
+    failed.exclude(&mut observed_state, core.env().clock.now_ms());
+    let mut plan = plan_leaders(&map, &observed_state, &PlacementPolicy::default());
     // A new leader of a source would have to copy its slots again.
     let is_sending = |id: u32| {
         map.moves()
@@ -210,6 +215,13 @@ async fn balance(core: &Core, observed_state: &ObservedCluster) -> bool {
     };
     plan.retain(|transfer| !is_sending(transfer.partition.0));
     let moved = transfer_leaders(core, plan).await;
+    for LeaderMove { transfer, result } in &moved {
+        failed.record(
+            transfer.to,
+            matches!(result, Some(Ok(()))),
+            core.env().clock.now_ms(),
+        );
+    }
     moved.iter().any(|moved| matches!(moved.result, Some(Ok(()))))
 }
 

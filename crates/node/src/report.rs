@@ -62,11 +62,16 @@ impl Core {
                 .filter_map(|id| self.replica(PartitionId(*id)))
                 .collect(),
         };
-        let silent = self
-            .raft()
-            .peers()
-            .into_iter()
-            .filter(|peer| peer.state != PeerState::Alive);
+        let peers = self.raft().peers();
+        let one_way = peers
+            .iter()
+            .filter(|peer| peer.one_way_ms > 0)
+            .map(|peer| SilentPeer {
+                node: peer.node.0,
+                silent_ms: peer.one_way_ms,
+            });
+        let one_way_peers = one_way.collect();
+        let silent = peers.into_iter().filter(|peer| peer.state != PeerState::Alive);
         let describe = |peer: PeerStatus| SilentPeer {
             node: peer.node.0,
             silent_ms: peer.silent_ms,
@@ -74,6 +79,7 @@ impl Core {
         let mut report = NodeReport {
             node: self.node.0,
             silent_peers: silent.map(describe).collect(),
+            one_way_peers,
             foreign_peer: fork_guard::recent_call(self).unwrap_or_default(),
             replicas: replicas
                 .iter()

@@ -287,6 +287,7 @@ mod tests {
         node.register(&mut registry);
         let peer = PeerStatus {
             silent_ms: 0,
+            one_way_ms: 0,
             node: types::NodeId(2),
             address: String::new(),
             state: PeerState::Silent,

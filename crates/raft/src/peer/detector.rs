@@ -77,6 +77,8 @@ pub struct PeerStatus {
     pub last_contact_age_ms: Option<u64>,
     /// Like `last_contact_age_ms`, but since this node began to expect messages if there has been none.
     pub silent_ms: u64,
+    /// For how many milliseconds it has been seen to send messages while this node cannot connect to it. Usually 0.
+    pub one_way_ms: u64,
     /// Why it is considered silent or dead. Empty if it is alive.
     pub suspicion: String,
     /// Number of quick election rounds that its suspected failures triggered.
@@ -106,6 +108,8 @@ struct Diagnostics {
     lost_reason: String,
     connect_error: String,
     dead_since_ms: u64,
+    /// When the link was first seen to work only from the peer.
+    one_way_since_ms: Option<u64>,
     version: u32,
     refusal: Option<String>,
 }
@@ -303,7 +307,11 @@ impl FailureDetector {
                 boot
             }
         };
-        let notes = self.diagnostics.lock();
+        let now_ms = self.clock.now_ms();
+        let is_one_way = idle.is_some_and(|idle| idle <= SILENT_AFTER)
+            && !matches!(self.connection_state(), ConnectionState::Connected(_));
+        let mut notes = self.diagnostics.lock();
+        notes.one_way_since_ms = notes.one_way_since_ms.or(Some(now_ms)).filter(|_| is_one_way);
         let last_contact_age_ms = idle.map(|idle| idle.as_millis() as u64);
         PeerStatus {
             node: self.node,
@@ -314,6 +322,9 @@ impl FailureDetector {
             last_contact_age_ms,
             silent_ms: last_contact_age_ms
                 .unwrap_or_else(|| self.clock.now_ms().saturating_sub(self.created_ms)),
+            one_way_ms: notes
+                .one_way_since_ms
+                .map_or(0, |since_ms| now_ms.saturating_sub(since_ms)),
             suspicion: self.suspicion(state, &notes),
             quick_elections: self.quick_rounds.load(Ordering::Relaxed),
             quick_groups: self.quick_groups.load(Ordering::Relaxed),
