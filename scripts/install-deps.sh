@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|kubernetes|redis|recipes|databases|monitoring|console|systemd|packages|bench|chaos|image|deny ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|docker|redis|recipes|databases|monitoring|console|systemd|packages|bench|chaos|image|deny ...
 #   build  Rust, a C++ compiler, clang, libclang, protoc and jemalloc; also downloads or compiles RocksDB once (scripts/build-rocksdb.sh)
 #   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs,
 #          ShellCheck, Python
@@ -11,6 +11,7 @@
 #   databases  MariaDB; PostgreSQL 18, Redis 8 and Valkey if micromamba is installed
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
+#   docker   the Docker Engine, a registry, and what the shop's images are built from
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
 #   packages  the tools that build the Debian package, and lintian, which checks it
 #   bench  newer etcd versions, HAProxy, Patroni and Ray to compare with, and Temporal and kube-apiserver if micromamba is installed
@@ -108,8 +109,18 @@ need_console() {
     [ -e /usr/share/fonts/truetype/dejavu/DejaVuSans.ttf ] || missing+=(fonts-dejavu-core)
 }
 
+need_docker() {
+    need dockerd docker.io
+    need docker-registry docker-registry
+    need iptables iptables
+    need_postgres
+    /usr/bin/python3 -c 'import psycopg2' 2>/dev/null || missing+=(python3-psycopg2)
+}
+
 need_kubernetes() {
     need_redis
+    need_postgres
+    need busybox busybox
     need containerd containerd
     need runc runc
     need etcd etcd-server
@@ -405,12 +416,13 @@ main() {
             console) need_console ;;
             integration) need_integration ;;
             kubernetes) need_kubernetes ;;
+            docker) need_docker ;;
             systemd) need_systemd ;;
             packages) need_packages ;;
             deny) ;;
             chaos) need_chaos ;;
             image) need_image ;;
-            *) say "unknown group $group; expected build, test, integration, kubernetes, redis, recipes, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
+            *) say "unknown group $group; expected build, test, integration, kubernetes, docker, redis, recipes, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
         esac
     done
     if ! rust_is_recent && ! have rustup; then

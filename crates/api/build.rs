@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 18] = [
     "holdfast/v1/cluster.proto",
     "holdfast/v1/snapshots.proto",
     "holdfast/v1/workloads.proto",
@@ -20,10 +20,13 @@ const FILES: [&str; 15] = [
     "holdfast/v1/entity_store.proto",
     "holdfast/v1/diagnostics.proto",
     "holdfast/v1/statistics.proto",
+    "holdfast/v1/tasks.proto",
+    "holdfast/v1/access.proto",
+    "holdfast/v1/routing.proto",
 ];
 
 /// The enum fields, which are numbers in messages and names in JSON, each with its serializer in `v1::named`.
-const NAMED: [(&str, &str); 25] = [
+const NAMED: [(&str, &str); 26] = [
     ("Target.measure", "measure"),
     ("Roles.election", "election"),
     ("Update.mode", "mode"),
@@ -40,6 +43,7 @@ const NAMED: [(&str, &str); 25] = [
     ("Operation.state", "operation_state"),
     ("Decision.measure", "measure"),
     ("Job.state", "job_state"),
+    ("Run.state", "run_state"),
     ("TellJobRequest.state", "job_state"),
     ("Supervision.strategy", "strategy"),
     ("ServiceStatus.reason_kind", "reason_kind"),

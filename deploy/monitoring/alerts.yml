@@ -227,6 +227,27 @@ groups:
         annotations:
           summary: "{{ $value }} files of {{ $labels.name }} are not archived, and will fill its disks."
           runbook_url: docs/operating/runbooks.md#missing-backup-or-failing-archive
+      - alert: HoldfastTaskFailed
+        expr: max by (cluster, name) (holdfast_task_failed) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last run of {{ $labels.name }} has not succeeded."
+          runbook_url: docs/operating/runbooks.md#failed-or-blocked-task
+      - alert: HoldfastTaskBlocked
+        expr: max by (cluster, name) (holdfast_task_blocked) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "An attempt of {{ $labels.name }} on an unreachable host keeps the task from running."
+          runbook_url: docs/operating/runbooks.md#failed-or-blocked-task
+      - alert: HoldfastDriverDown
+        expr: max by (cluster) (holdfast_hosts_with_failing_driver) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The container engine of {{ $value }} hosts does not respond."
+          runbook_url: docs/operating/runbooks.md#driver-down
       - alert: HoldfastDrillFailed
         expr: max by (cluster, name) (holdfast_service_drill_failed) > 0
         for: 1m

@@ -10,12 +10,19 @@ ROOT = Path(__file__).resolve().parents[2]
 E2E = "tests/e2e/tests/e2e"
 RECIPES = "tests/integration/recipes"
 DEMOS = "tests/integration/demos/test_examples.py"
+SHOP = "tests/integration/drivers/test_shop.py"
 SDK = "clients/python/tests/test_entity.py"
 
 # Each test that runs examples, as FILE::FUNCTION and the other files through which it reaches them. The
 # examples' paths start after `examples/`.
 RUNS = {
     "crates/agent/tests/it/drivers.rs::example_driver_conforms": ["driver.rs"],
+    f"{SHOP}::test_a_release_and_a_rotation_fail_no_request_and_a_lost_host_loses_no_order": [
+        "shop/Dockerfile",
+        "shop/db.toml",
+        "shop/shop.py",
+        "shop/shop.yaml",
+    ],
     f"{DEMOS}::test_artifacts": ["services/artifacts.toml"],
     f"{DEMOS}::test_cart": ["services/cart.toml"],
     f"{DEMOS}::test_entities": ["services/entities.toml", "entities/cart.py"],
@@ -102,7 +109,9 @@ def is_in_a_suite(path, test):
         return False
     if path == SDK:
         return f'"{file.name}"' in reachable_code("python_client_works", [f"{E2E}/clients.rs"])
-    return f"unittest_modules,{file.parent})" in read("Makefile")
+    return any(
+        runner in read("Makefile") for runner in [f"unittest_modules,{file.parent})", f"{file.parent}/run.py"]
+    )
 
 
 def spellings(example):

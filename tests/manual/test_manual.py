@@ -1,4 +1,4 @@
-"""Runs the commands of the README's tour and of five pages of the manual against a real cluster.
+"""Runs the commands of the README's tour and of six pages of the manual against a real cluster.
 
     HOLDFAST_BIN=path/to/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
@@ -244,6 +244,9 @@ class ManualTest(unittest.TestCase):
 
     def test_services(self) -> None:
         self.follow("docs/guides/services.md")
+
+    def test_tasks(self) -> None:
+        self.follow("docs/guides/tasks.md")
 
     def test_guard(self) -> None:
         self.follow("docs/guides/guard.md")

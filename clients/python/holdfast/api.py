@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Generator, Iterable
 from typing import TypeVar
 
+from ._applications import ApplicationMethods
 from ._diagnostics import DiagnosticMethods
 from ._entities import EntityMethods
 from ._moves import MoveMethods
@@ -22,6 +23,7 @@ _Self = TypeVar("_Self", bound="Client")
 
 
 class Client(
+    ApplicationMethods,
     DiagnosticMethods,
     EntityMethods,
     MoveMethods,

@@ -111,7 +111,8 @@ class FakeClusterTest(unittest.TestCase):
                 if inspect.isgenerator(result):
                     list(result)
         self.assertIn("Agents.Attach", RPCS)
-        self.assertEqual(set(RPCS) - set(self.server.requests), set())
+        # Only the agent serves commands.
+        self.assertEqual(set(RPCS) - set(self.server.requests), {"InstanceAccess.ServeExec"})
 
     def test_package_has_type_information(self):
         self.assertEqual(importlib.metadata.metadata("holdfast")["Name"], "holdfast")

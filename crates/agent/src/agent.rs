@@ -43,21 +43,24 @@ use proto::v1::to_host::What;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use crate::access::UserCommand;
 use crate::backup::Transfer;
 use crate::config::Config;
 use crate::drivers::Backends;
 use crate::environment::HostEnvironment;
 use crate::error::Error;
 use crate::exec::table;
-use crate::links::{self, AttachedVolumes, ControllerLinks};
+use crate::links::{self, AttachedVolumes, ControllerLinks, Queries, RunningInstance, Selection};
 use crate::monitor::{Monitor, StatusReports};
 use crate::probe::Readiness;
 use crate::secrets::SecretStore;
 use crate::start::StartId;
+use crate::step::ObservedState;
 use crate::store::{LoadedState, Store};
 use crate::task::ScopedTask;
 use crate::utilization;
 use assignments::Assignments;
+use context::ContextBuilder;
 use driver_set::DriverSet;
 use events::{Event, EventSender, Jobs};
 use host::LocalHost;
@@ -147,6 +150,7 @@ pub async fn run(
         boot_id: table::boot_id(),
         environment: HostEnvironment::new(&config),
         runner: backends.runner.clone(),
+        docker: backends.docker.clone(),
         transfer: Transfer::new(client.clone(), env.clone()),
         config,
         env,
@@ -156,7 +160,18 @@ pub async fn run(
     let attached_volumes = AttachedVolumes::default();
     let reporter = Reporter::new(reports, attached_volumes.clone());
     let agent = Agent::new(host, loaded, backends, secrets.clone(), reporter, events.clone());
+    let queries = Queries {
+        host: agent.host.config.name.clone(),
+        allows_exec: agent.host.config.allows_exec,
+        docker: agent.host.docker.clone(),
+        find: Arc::new({
+            let events = events.clone();
+            move |selection| Box::pin(events.find_running(selection))
+        }),
+    };
     let links = ControllerLinks {
+        queries,
+        driver_errors: agent.state.drivers.errors(),
         client,
         hello: agent.hello(),
         utilization,
@@ -196,7 +211,7 @@ impl Agent {
             restarts: Restarts::new(host.clone()),
             leases: Leases::new(host.clone()),
             secrets: Secrets::new(host.clone(), secrets.clone()),
-            setups: Setups::new(host.clone(), loaded.templates, events.clone()),
+            setups: Setups::new(host.clone(), loaded.templates, secrets.clone(), events.clone()),
             volumes: Volumes::new(host.clone()),
             watchers: Watchers::new(host.clone(), events.clone()),
             sandboxes: Sandboxes::new(host.clone(), secrets),
@@ -301,6 +316,8 @@ impl Agent {
                 self.volumes.finish_erasure(state, space, target, is_erased);
                 self.dirty.insert(space);
             }
+            // The query may have been given up.
+            Event::FindRunning { selection, found } => drop(found.send(self.find_running(&selection))),
             Event::Measured { space, measurements } => {
                 self.volumes
                     .finish_measurement(&mut state.services, space, measurements);
@@ -313,7 +330,7 @@ impl Agent {
         let state = &mut self.state;
         match message {
             // Handled by the controller stream itself.
-            What::Welcome(_) | What::Log(_) => {}
+            What::Welcome(_) | What::Log(_) | What::Query(_) => {}
             What::Orders(orders) => self.dirty.extend(self.assignments.apply(state, cluster, orders)),
             What::Forget(deleted) => {
                 let affected = self.assignments.delete(&mut state.services, cluster, deleted);
@@ -359,6 +376,31 @@ impl Agent {
         }
     }
 
+    fn find_running(&self, selection: &Selection) -> Vec<RunningInstance> {
+        let contexts = ContextBuilder::new(&self.host, &self.secrets, &self.sandboxes);
+        let selected = self.state.instances(selection.space).filter(|instance| {
+            instance.service.cluster == selection.cluster
+                && selection.instance.is_none_or(|id| id == instance.key.1)
+                && instance.record.assignment.is_some()
+                && *instance.observed() == ObservedState::Running(instance.start())
+        });
+        let found = selected.map(|instance| {
+            let context = contexts.build(instance, self.setups.directory(instance));
+            RunningInstance {
+                access: self.state.drivers.access(&instance.record.driver),
+                command: UserCommand {
+                    start: instance.driver_start(),
+                    arguments: Vec::new(),
+                    environment: context.environment,
+                    directory: context.directory,
+                    user: context.user,
+                    id: 0,
+                },
+            }
+        });
+        found.collect()
+    }
+
     fn hello(&self) -> HostHello {
         let config = &self.host.config;
         HostHello {
@@ -372,6 +414,7 @@ impl Agent {
             drivers: self.state.drivers.names().cloned().collect(),
             utilization: None,
             accepts_partial: true,
+            driver_errors: Default::default(),
         }
     }
 }

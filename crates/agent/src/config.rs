@@ -67,6 +67,10 @@ pub struct Config {
     pub watchdog: Vec<String>,
     /// How long the source of an artifact may send nothing before the start fails. Default: one minute.
     pub download_stall_timeout: Duration,
+    /// The files and directories within which containers may mount what they ask for. Default: none.
+    pub allowed_mounts: Vec<PathBuf>,
+    /// Whether users may run commands in instances. Default: true.
+    pub allows_exec: bool,
 }
 
 impl Default for Config {
@@ -93,6 +97,8 @@ impl Default for Config {
             secrets_on_disk: true,
             watchdog: Vec::new(),
             download_stall_timeout: Duration::from_secs(60),
+            allowed_mounts: Vec::new(),
+            allows_exec: true,
         }
     }
 }

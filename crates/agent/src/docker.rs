@@ -7,15 +7,19 @@
 //! ```
 //!
 //! Each running start has a supervisor task, which copies the container's output and records its exit. `List`
-//! reads only the records, so an engine that is down does not make instances look dead.
+//! reads only the records, so an engine that is down does not make instances look dead. It reports the outage
+//! instead (`health`).
 //!
 //! Invariant: a start is persisted before its container is created, and only the call that persisted it
 //! starts the container. A supervisor that finds a container that never started removes it, so a start is
 //! launched at most once.
 
+mod commands;
 mod container;
 mod engine;
+mod health;
 mod output;
+mod registry;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -24,13 +28,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bollard::models::{ContainerState, ContainerStateStatusEnum};
+use bollard::models::{ContainerState, ContainerStateStatusEnum, ImageConfig};
 use env::Env;
 use parking_lot::Mutex;
 use proto::driver::driver_server::Driver;
 use proto::driver::{
     Call, LaunchRequest, ListRequest, ListResponse, Process, Start, State, StopRequest, StopResponse,
 };
+use proto::v1::Prefetch;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
@@ -42,6 +47,7 @@ use crate::exec::{LogRotation, limits, log, marker, sockets};
 use crate::files::{self, FileError};
 use crate::task::ScopedTask;
 use crate::variables::Environment;
+pub(crate) use commands::RunningContainer;
 use container::{Container, HostSettings};
 use engine::{Engine, EngineError};
 
@@ -58,6 +64,7 @@ const KILLED: i64 = 128 + 9;
 pub struct DockerDriver {
     shared: Arc<DockerState>,
     slots: Mutex<BTreeMap<(u32, u64), Arc<Slot>>>,
+    _health: ScopedTask,
 }
 
 /// State that the driver shares with its supervisors.
@@ -65,6 +72,8 @@ struct DockerState {
     dir: PathBuf,
     host: HostSettings,
     engine: Engine,
+    /// Why the engine counts as down. Empty while it does not.
+    engine_error: Mutex<String>,
     epoch: EpochFence,
     env: Env,
 }
@@ -97,6 +106,7 @@ impl DockerDriver {
             host: HostSettings {
                 owner: marker::owner(owner),
                 address: config.address.clone(),
+                allowed_mounts: config.allowed_mounts.clone(),
                 inherited: inherited.collect::<Environment>(),
                 logs: LogRotation {
                     bytes: config.log_bytes,
@@ -104,6 +114,7 @@ impl DockerDriver {
                 },
             },
             engine: Engine::new(socket),
+            engine_error: Mutex::default(),
             epoch: EpochFence::open(dir),
             env: env.clone(),
         });
@@ -115,7 +126,32 @@ impl DockerDriver {
             (key, Arc::new(Slot { record, supervisor }))
         });
         let slots = Mutex::new(slots.collect());
-        Ok(DockerDriver { shared, slots })
+        let _health = ScopedTask::spawn(health::watch(shared.clone()));
+        Ok(DockerDriver {
+            shared,
+            slots,
+            _health,
+        })
+    }
+
+    /// Checks the settings of a future start, and pulls its image. `secret` has the registry's credentials, if any.
+    pub(crate) async fn prefetch(&self, next: &Prefetch, secret: &[u8]) -> Result<(), String> {
+        let has_port = |name: &str| next.ports.iter().any(|port| port == name);
+        let image = container::check_settings(&next.container_settings, has_port)?;
+        for mount in next.container.iter().flat_map(|options| &options.mounts) {
+            self.shared.host.allowed_mount(&mount.host)?;
+        }
+        self.shared.ensure_image(image, secret).await.map(drop)
+    }
+
+    /// Returns the digest that an image has in its registry, or nothing if it was built on this host.
+    pub(crate) async fn resolve(&self, image: &str, secret: &[u8]) -> Result<String, String> {
+        container::check_settings(&BTreeMap::from([("image".to_owned(), image.to_owned())]), |_| {
+            false
+        })?;
+        let credentials = registry::credentials(image, secret)?;
+        let digest = self.shared.engine.digest(image, credentials).await;
+        digest.map_err(|error| error.to_string())
     }
 
     async fn admit(&self, call: Option<Call>, start: Option<Start>) -> Result<(Start, Arc<Slot>), Status> {
@@ -193,6 +229,7 @@ impl Driver for DockerDriver {
         Ok(Response::new(ListResponse {
             processes: futures::future::join_all(processes.collect::<Vec<_>>()).await,
             supports_options: true,
+            error: self.shared.engine_error.lock().clone(),
             ..ListResponse::default()
         }))
     }
@@ -228,6 +265,8 @@ impl DockerState {
         slot: &watch::Sender<StartRecord>,
     ) -> Result<(), Status> {
         let mut record = StartRecord::new(start, request);
+        record.container_name = self.host.new_name(request, &record);
+        record.container_data = request.settings.get("data").cloned().unwrap_or_default();
         let home = record.home.clone();
         record.log_offset = self.env.blocking.run(move || log::end(home.as_ref())).await?;
         let name = self.host.name(&record);
@@ -258,8 +297,11 @@ impl DockerState {
     async fn prepare(&self, request: &LaunchRequest, record: &StartRecord) -> Result<Container, String> {
         let mut container = Container::new(request, record, &self.host)?;
         let image = container.body.image.clone().unwrap_or_default();
-        let defaults = self.engine.ensure_image(&image).await;
-        let defaults = defaults.map_err(|error| format!("cannot get image {image}: {error}"))?;
+        let secret = request
+            .container
+            .as_ref()
+            .map(|options| &options.registry_credentials[..]);
+        let defaults = self.ensure_image(&image, secret.unwrap_or_default()).await?;
         container.choose_directory(request, &defaults.working_dir.unwrap_or_default());
         let cleared = self.remove_leftovers(record).await;
         cleared.map_err(|error| format!("cannot remove an earlier container: {error}"))?;
@@ -274,6 +316,14 @@ impl DockerState {
         .await
         .map_err(|error| error.to_string())?;
         Ok(container)
+    }
+
+    async fn ensure_image(&self, image: &str, secret: &[u8]) -> Result<ImageConfig, String> {
+        let pulled = self
+            .engine
+            .ensure_image(image, registry::credentials(image, secret)?)
+            .await;
+        pulled.map_err(|error| format!("cannot get image {image}: {error}"))
     }
 
     async fn terminate(&self, slot: &watch::Sender<StartRecord>, grace: Duration) -> Result<(), Status> {
@@ -369,10 +419,15 @@ impl DockerState {
                 .and_then(|container| container.state);
             let has_started =
                 |state: &ContainerState| state.status != Some(ContainerStateStatusEnum::CREATED);
+            let unseen = if state.is_some() {
+                "the container's start was interrupted"
+            } else {
+                "exit status unknown: the container was removed, or its start was interrupted"
+            };
             let Some(state) = state.filter(has_started) else {
                 // Removed first, in case a request to start it is still in flight.
                 self.engine.remove(&name).await?;
-                record.text = "the container was removed, or its start was interrupted".to_owned();
+                record.text = unseen.to_owned();
                 break;
             };
             let is_running = state.running == Some(true);
@@ -411,19 +466,6 @@ impl DockerState {
         }
         Ok(())
     }
-}
-
-/// Checks the settings of a future start, and pulls its image. `ports` has the names of its ports.
-pub async fn prefetch(
-    socket: &str,
-    settings: &BTreeMap<String, String>,
-    ports: &[String],
-) -> Result<(), String> {
-    let image = container::check_settings(settings, |name| ports.iter().any(|port| port == name))?;
-    let pulled = Engine::new(socket).ensure_image(image).await;
-    pulled
-        .map(drop)
-        .map_err(|error| format!("cannot get image {image}: {error}"))
 }
 
 fn describe_exit(state: &ContainerState, memory_limit: u64) -> String {

@@ -20,6 +20,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
 
+use crate::access::InstanceAccess;
 use crate::command_runner::{CommandRunner, ProcessRunner};
 use crate::config::Config;
 use crate::docker::DockerDriver;
@@ -47,6 +48,9 @@ pub struct Backends {
     pub extensions: BTreeMap<String, Arc<dyn SandboxDriver>>,
     /// The names of those that are known to.
     pub sandboxed: BTreeSet<String>,
+    /// The built-in drivers, by name.
+    pub access: BTreeMap<String, Arc<dyn InstanceAccess>>,
+    pub docker: Option<Arc<DockerDriver>>,
     /// Runs commands on the agent's machine.
     pub runner: Arc<dyn CommandRunner>,
     /// Whether the utilisation of the agent's machine is that of the host.
@@ -61,10 +65,17 @@ impl Backends {
             drivers,
             extensions: BTreeMap::new(),
             sandboxed: BTreeSet::new(),
+            access: BTreeMap::new(),
+            docker: None,
             runner: Arc::new(ProcessRunner(env.clone())),
             is_local: false,
             exited: Arc::default(),
         }
+    }
+
+    pub fn add_builtin(&mut self, name: &str, driver: Arc<impl Driver + InstanceAccess>) {
+        self.drivers.insert(name.to_owned(), driver.clone());
+        self.access.insert(name.to_owned(), driver);
     }
 
     /// Adds a driver that may serve `Sandboxes`.
@@ -82,17 +93,23 @@ pub fn builtin(config: &Config, exec_dir: &Path, uid: u64, env: &Env) -> Result<
         kept: config.rotated_logs,
     };
     let exec = ExecDriver::open(exec_dir, uid, logs, config.cgroups, env)?;
-    let exited = exec.exited();
-    let mut drivers: Drivers = BTreeMap::from([("exec".to_owned(), Arc::new(exec) as Arc<dyn Driver>)]);
-    if let Some(socket) = &config.docker {
-        let docker = DockerDriver::open(&exec_dir.with_file_name("docker"), socket, uid, config, env)?;
-        drivers.insert("docker".to_owned(), Arc::new(docker));
-    }
     let mut backends = Backends {
         is_local: true,
-        exited,
-        ..Backends::new(drivers, env)
+        exited: exec.exited(),
+        ..Backends::new(Drivers::new(), env)
     };
+    backends.add_builtin("exec", Arc::new(exec));
+    if let Some(socket) = &config.docker {
+        let docker = Arc::new(DockerDriver::open(
+            &exec_dir.with_file_name("docker"),
+            socket,
+            uid,
+            config,
+            env,
+        )?);
+        backends.add_builtin("docker", docker.clone());
+        backends.docker = Some(docker);
+    }
     for (name, address) in &config.drivers {
         let driver = match address.strip_prefix("https://") {
             Some(address) => {

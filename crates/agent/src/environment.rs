@@ -75,6 +75,7 @@ impl HostEnvironment {
 /// | `HOLDFAST_INSTANCE` | the instance id, never reused within the service |
 /// | `HOLDFAST_ORDINAL` | the instance's ordinal |
 /// | `HOLDFAST_INCARNATION` | the instance's start count |
+/// | `HOLDFAST_RUN` | in a task, the ID of the run, which its attempts share |
 /// | `HOLDFAST_VERSION` | the service's version |
 /// | `HOLDFAST_HOST`, `HOLDFAST_ADDRESS` | the host's name and advertised address |
 /// | `HOLDFAST_DATA` | a directory that persists across restarts of the instance |
@@ -110,6 +111,9 @@ pub fn environment(
         StartId(instance.start).incarnation().to_string(),
     );
     set("HOLDFAST_VERSION", order.version.to_string());
+    if order.run != 0 {
+        set("HOLDFAST_RUN", order.run.to_string());
+    }
     set("HOLDFAST_HOST", host.host.clone());
     set("HOLDFAST_ADDRESS", host.address.clone());
     set("HOLDFAST_DATA", text(paths.data()));

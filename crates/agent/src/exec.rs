@@ -13,7 +13,9 @@
 //! agent dies between the two, the process is either found by its marker or treated as exited. The
 //! conformance `suite` checks this.
 
+mod access;
 mod cgroup;
+mod exit_status;
 mod exits;
 pub(crate) mod limits;
 pub(crate) mod log;

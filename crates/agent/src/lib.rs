@@ -34,12 +34,13 @@
 //!
 //! **Static stability.** Without controllers, the agent keeps its last assignments, and restarts the
 //! instances that exit (`attempts`). Instances also outlive the agent, so a systemd unit needs `KillMode=process`. The exit status of an instance started by an
-//! earlier agent process is not available.
+//! earlier agent process is available only for tasks.
 //!
 //! Drivers start and stop instances. The built-in `exec` driver runs local processes. External drivers serve
 //! `holdfast.driver.v1` and must pass the conformance [`suite`]. A driver whose instances run elsewhere, such as
 //! in Pods, is a [`SandboxDriver`].
 
+mod access;
 mod agent;
 mod artifact;
 mod attempts;
@@ -67,6 +68,7 @@ mod redact;
 mod sandbox;
 mod secrets;
 mod service;
+pub mod shell;
 mod start;
 mod startup;
 mod status;
@@ -79,6 +81,9 @@ mod utilization;
 mod variables;
 mod volume;
 
+pub use access::{
+    CommandInput, CommandOutputs, CommandStreams, InstanceAccess, Sample, UserCommand, while_running,
+};
 pub use agent::Stop;
 pub use command::CommandSpec;
 pub use command_runner::{CommandRunner, OutputSink};

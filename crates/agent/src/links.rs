@@ -8,30 +8,32 @@
 //! Each stream carries a heartbeat. A controller tells the agent of a deleted service in response to a report
 //! about it, so reports that would otherwise never change are repeated.
 
+mod dialer;
 mod partials;
+mod queries;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use env::Env;
 use futures::future::BoxFuture;
-use holdfast_client::{Backoff, Client, ErrorKind, Options, Transport, v1};
+use holdfast_client::{Backoff, Client, ErrorKind, v1};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use proto::v1::from_host::What as Outbound;
 use proto::v1::to_host::What as Inbound;
 use proto::v1::{FromHost, HostFacts, HostHello, ProcessState};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
 use types::limits::HOST_HEARTBEAT_MS;
 
+pub use self::dialer::client;
 use self::partials::Partials;
-use crate::config::Config;
+pub use self::queries::{Queries, RunningInstance, Selection};
 use crate::exec::log::read_chunk;
 use crate::monitor::{Monitor, StatusReports};
 use crate::secrets::SecretStore;
@@ -45,16 +47,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 const DENIED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time limit for checking which node a fallback endpoint leads to.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval and timeout of HTTP/2 pings. A controller closes a silent stream, and during a network partition
-/// only a ping reveals that. Otherwise the agent would wait for TCP's next retransmission after it heals.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval at which the report of a service without running instances is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of pending log reads per controller, and the maximum size of each.
 const MAX_PENDING_LOG_READS: usize = 64;
 const LOG_CHUNK_BYTES: u64 = 256 * 1024;
+
+/// Maximum number of queries that are being answered per controller.
+const MAX_PENDING_QUERIES: usize = 64;
 
 /// The last report sent on a stream, by key space. `None` if it must be sent again.
 type SentReports = BTreeMap<u32, Option<Arc<HostFacts>>>;
@@ -73,6 +74,8 @@ pub struct ControllerLinks {
     pub hello: HostHello,
     /// Changes only when the hello is worth sending again.
     pub utilization: watch::Receiver<Option<v1::Utilization>>,
+    pub driver_errors: watch::Receiver<BTreeMap<String, String>>,
+    pub queries: Queries,
     pub reports: watch::Receiver<StatusReports>,
     pub on_message: MessageHandler,
     /// The agent's data directory, which holds the instances' logs.
@@ -99,40 +102,6 @@ impl Drop for Attachment {
     fn drop(&mut self) {
         self.0.dec();
     }
-}
-
-/// Connects through the agent's environment, so that tests can replace the network.
-#[derive(Debug)]
-struct EnvDialer(Env);
-
-#[async_trait::async_trait]
-impl holdfast_client::Dialer for EnvDialer {
-    async fn dial(&self, endpoint: &Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
-        let connector = env::Connector::new(self.0.net.clone(), timeout);
-        self.configure(endpoint.clone())
-            .connect_with_connector(connector)
-            .await
-    }
-
-    async fn open(&self, address: &str, timeout: Duration) -> io::Result<Box<dyn Transport>> {
-        Ok(Box::new(self.0.net.connect(address, timeout).await?))
-    }
-
-    fn configure(&self, endpoint: Endpoint) -> Endpoint {
-        endpoint
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-    }
-}
-
-/// Creates the client from which the agent derives all others, with [`Client::with_endpoints`]. They share its
-/// credentials, and use TLS if it does.
-pub fn client(config: &Config, env: &Env) -> Result<Client, holdfast_client::Error> {
-    let options = Options {
-        env: Some(Arc::new(EnvDialer(env.clone()))),
-        ..Options::default()
-    };
-    Client::with_credentials(&config.controllers, options, config.credentials.clone())
 }
 
 impl ControllerLinks {
@@ -314,9 +283,9 @@ impl ControllerLinks {
     async fn serve_stream(&self, client: &Client, address: &str) -> Result<(), holdfast_client::Error> {
         let (sender, receiver) = mpsc::channel(1);
         let message = |what| FromHost { what: Some(what) };
-        let mut announced = *self.utilization.borrow();
+        let mut announced = self.changing_hello();
         // Cannot fail: the channel is empty.
-        let _ = sender.try_send(message(self.hello(announced)));
+        let _ = sender.try_send(message(self.hello(&announced)));
         let mut stream = client.attach_host(ReceiverStream::new(receiver)).await?;
         let _attachment = Attachment::begin(&self.monitor.controllers_attached);
         let mut reports = self.reports.clone();
@@ -329,10 +298,12 @@ impl ControllerLinks {
         let mut cluster = 0;
         let mut partials = Partials::default();
         let mut log_reads: VecDeque<v1::ReadLog> = VecDeque::new();
+        let mut queries = JoinSet::new();
+        let mut answer = None;
         loop {
             let update = next_report(&reports.borrow_and_update(), &sent);
             // A change is noticed with the next heartbeat.
-            let utilization = *self.utilization.borrow();
+            let changing = self.changing_hello();
             tokio::select! {
                 received = stream.next() => match received?.map(|received| received.what) {
                     None => return Ok(()),
@@ -346,8 +317,11 @@ impl ControllerLinks {
                     Some(Some(Inbound::Log(request))) if log_reads.len() < MAX_PENDING_LOG_READS => {
                         log_reads.push_back(request);
                     }
-                    // Too many pending reads. The requester will retry.
-                    Some(Some(Inbound::Log(_))) => {}
+                    Some(Some(Inbound::Query(query))) if queries.len() < MAX_PENDING_QUERIES => {
+                        queries.spawn(self.queries.clone().answer(cluster, query, client.clone()));
+                    }
+                    // Too many are pending. The requester times out.
+                    Some(Some(Inbound::Log(_) | Inbound::Query(_))) => {}
                     Some(Some(what)) => {
                         // Protocol violation, if there is nothing to complete.
                         let Some(what) = partials.complete(what) else { return Ok(()) };
@@ -365,10 +339,15 @@ impl ControllerLinks {
                     let (Ok(permit), Some(request)) = (permit, log_reads.pop_front()) else { return Ok(()) };
                     permit.send(message(Outbound::Log(self.read_log(request).await)));
                 }
-                permit = sender.reserve(), if utilization != announced => {
+                permit = sender.reserve(), if changing != announced => {
                     let Ok(permit) = permit else { return Ok(()) };
-                    announced = utilization;
-                    permit.send(message(self.hello(announced)));
+                    announced = changing;
+                    permit.send(message(self.hello(&announced)));
+                }
+                Some(done) = queries.join_next(), if answer.is_none() => answer = done.ok(),
+                permit = sender.reserve(), if answer.is_some() => {
+                    let (Ok(permit), Some(answer)) = (permit, answer.take()) else { return Ok(()) };
+                    permit.send(message(Outbound::Answer(answer)));
                 }
                 Ok(()) = reports.changed(), if update.is_none() => {}
                 // If the channel is full, the message in it serves as the heartbeat.
@@ -381,9 +360,19 @@ impl ControllerLinks {
         }
     }
 
-    fn hello(&self, utilization: Option<v1::Utilization>) -> Outbound {
+    /// Returns the fields of the hello that change.
+    fn changing_hello(&self) -> HostHello {
+        HostHello {
+            utilization: *self.utilization.borrow(),
+            driver_errors: self.driver_errors.borrow().clone(),
+            ..HostHello::default()
+        }
+    }
+
+    fn hello(&self, changing: &HostHello) -> Outbound {
         Outbound::Hello(HostHello {
-            utilization,
+            utilization: changing.utilization,
+            driver_errors: changing.driver_errors.clone(),
             ..self.hello.clone()
         })
     }

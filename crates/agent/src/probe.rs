@@ -8,14 +8,19 @@ use std::time::Duration;
 use env::Env;
 use prometheus_client::metrics::counter::Counter;
 use proto::v1::Probe;
+use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use types::limits::SERVICE_TEXT_BYTES;
 
+use crate::docker::RunningContainer;
 pub use check::ProbeTarget;
 use streak::Streak;
 
 /// Minimum time between two reports that differ only in the reason, which may include a timestamp.
 const REASON_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time between an image's health checks until one has passed, in milliseconds.
+const STARTING_PERIOD_MS: u64 = 1000;
 
 /// Whether an instance is ready. The error is the reason why it is not, or empty before the first check.
 pub type Readiness = Result<(), String>;
@@ -66,4 +71,39 @@ pub async fn watch<T>(
         reported = Some((result.clone(), Instant::now()));
         report(result).await;
     }
+}
+
+/// Like [`watch`] with the `HEALTHCHECK` of a container's image. Without one, the instance is ready.
+pub async fn watch_image<T>(
+    env: Env,
+    container: RunningContainer,
+    mut target: ProbeTarget,
+    just_started: bool,
+    failures: Counter,
+    report: impl Fn(Readiness) -> T,
+) where
+    T: Future<Output = ()>,
+{
+    let Some((probe, runner)) = container.health_check().await else {
+        return report(Ok(())).await;
+    };
+    target.runner = runner;
+    // An image's interval is meant for a running program. By default it would delay each start by 30 seconds.
+    let starting = Probe {
+        period_ms: probe.period_ms.min(STARTING_PERIOD_MS),
+        ..probe.clone()
+    };
+    let passed = Notify::new();
+    let report_start = |readiness: Readiness| async {
+        let is_ready = readiness.is_ok();
+        report(readiness).await;
+        if is_ready {
+            passed.notify_one();
+        }
+    };
+    tokio::select! {
+        () = passed.notified() => {}
+        () = watch(env.clone(), starting, target.clone(), just_started, failures.clone(), report_start) => {}
+    }
+    watch(env, probe, target, false, failures, report).await;
 }

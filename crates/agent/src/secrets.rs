@@ -128,9 +128,19 @@ impl SecretValues {
         })
     }
 
+    /// The secrets that the instance gets.
     fn each(&self) -> impl Iterator<Item = (&SecretRef, &Vec<u8>)> {
-        let references = self.references.iter();
+        let references = self.references.iter().filter(|secret| !secret.registry);
         references.filter_map(|secret| Some((secret, self.values.get(&secret.name)?)))
+    }
+
+    /// The credentials for the image's registry, which the instance does not get. Empty without any.
+    pub fn registry_credentials(&self) -> Vec<u8> {
+        let secret = self.references.iter().find(|secret| secret.registry);
+        secret
+            .and_then(|secret| self.values.get(&secret.name))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// The variables of an instance whose directory of secrets is `dir`.

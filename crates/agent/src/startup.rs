@@ -5,8 +5,8 @@ use std::sync::Arc;
 use env::Env;
 use futures::FutureExt;
 
+use crate::access::InstanceAccess;
 use crate::agent::Stop;
-
 use crate::command_runner::CommandRunner;
 use crate::config::{Config, KUBERNETES};
 use crate::drivers::{self, Backends, Drivers};
@@ -33,16 +33,18 @@ pub async fn run_monitored(
 }
 
 /// Like [`run_monitored`] for a Kubernetes cluster. `open` creates its only driver from the host's ID.
-pub async fn run_kubernetes(
+pub async fn run_kubernetes<D: SandboxDriver + InstanceAccess>(
     config: Config,
     env: Env,
     monitor: Monitor,
-    open: impl FnOnce(u64) -> Arc<dyn SandboxDriver>,
+    open: impl FnOnce(u64) -> D,
     stop: impl Future<Output = Stop>,
 ) -> Result<(), Error> {
     let open = |_: &Config, _: &Store, uid, env: &Env| {
         let mut backends = Backends::new(Drivers::new(), env);
-        backends.add_extended(KUBERNETES, open(uid));
+        let driver = Arc::new(open(uid));
+        backends.add_builtin(KUBERNETES, driver.clone());
+        backends.add_extended(KUBERNETES, driver);
         backends.sandboxed.insert(KUBERNETES.to_owned());
         Ok(backends)
     };

@@ -76,6 +76,11 @@ impl InstancePaths {
         }
     }
 
+    /// Returns the directory that takes the place of the instance's own for hooks in a container, which has it mounted.
+    pub fn exchange(&self) -> PathBuf {
+        self.home.join("exchange")
+    }
+
     /// Returns the directory of the file that `dump` writes and `load` reads.
     pub fn backup(&self) -> PathBuf {
         self.home.join("backup")

@@ -74,6 +74,7 @@ pub mod v1 {
             wish Wish;
             operation_state OperationState;
             job_state JobState;
+            run_state RunState;
             strategy SupervisionStrategy;
         }
 

@@ -53,6 +53,8 @@ named_enum! {
         Attach = "attach",
         /// Reads the data in a backup or a snapshot.
         Restore = "restore",
+        /// Runs a command in a service's instance.
+        Exec = "exec",
     }
 }
 
@@ -75,6 +77,8 @@ named_enum! {
         Backups = "backups",
         /// Cluster policies of the guard, and the reset and the overrides of a service's guard.
         Guard = "guard",
+        /// The certificate and private key for a service's host names.
+        Certificates = "certificates",
         /// Secrets.
         Secrets = "secrets",
         /// The existence, quota, retention and rate limit of a namespace.

@@ -3,6 +3,7 @@
 //!
 //! A rule decodes the request with the same generated type as the handler, so both see the same fields.
 
+mod applications;
 mod cluster;
 mod entities;
 mod etcd;

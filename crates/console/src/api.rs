@@ -61,11 +61,13 @@ impl Api {
         entities: entities_client::EntitiesClient,
         groups: groups_client::GroupsClient,
         guard: guard_client::GuardClient,
+        instance_access: instance_access_client::InstanceAccessClient,
         instances: instances_client::InstancesClient,
         services: services_client::ServicesClient,
         sites: sites_client::SitesClient,
         snapshots: snapshots_client::SnapshotsClient,
         statistics: statistics_client::StatisticsClient,
+        tasks: tasks_client::TasksClient,
         volumes: volumes_client::VolumesClient,
     }
 

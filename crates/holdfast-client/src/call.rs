@@ -88,17 +88,20 @@ pub(crate) mod entity_store;
 mod guard;
 pub(crate) mod hosts;
 mod import;
+mod instance_access;
 pub(crate) mod instances;
 pub(crate) mod jobs;
 mod moves;
 pub(crate) mod operations;
 mod recovery;
 mod replication;
+mod routing;
 mod secrets;
 pub(crate) mod services;
 mod sites;
 pub(crate) mod snapshots;
 pub(crate) mod stateful;
+mod tasks;
 
 impl Client {
     /// Returns a health summary as the serving node observes it. Works without a quorum. Read-only.

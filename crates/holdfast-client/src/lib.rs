@@ -110,7 +110,7 @@ pub use holdfast_api::metadata;
 /// The messages of `holdfast.v1`.
 pub use holdfast_api::v1;
 pub use holdfast_tls::TlsFiles;
-pub use host::HostStream;
+pub use host::{DuplexStream, HostStream};
 #[cfg(feature = "etcd")]
 pub use kv::{connect_kv, connect_kv_with_credentials};
 pub use name::ServiceName;

@@ -24,15 +24,18 @@ use holdfast_api::v1::entities_client::EntitiesClient;
 use holdfast_api::v1::entity_store_client::EntityStoreClient;
 use holdfast_api::v1::groups_client::GroupsClient;
 use holdfast_api::v1::guard_client::GuardClient;
+use holdfast_api::v1::instance_access_client::InstanceAccessClient;
 use holdfast_api::v1::instances_client::InstancesClient;
 use holdfast_api::v1::jobs_client::JobsClient;
 use holdfast_api::v1::operations_client::OperationsClient;
 use holdfast_api::v1::rollouts_client::RolloutsClient;
+use holdfast_api::v1::routing_client::RoutingClient;
 use holdfast_api::v1::scheduling_client::SchedulingClient;
 use holdfast_api::v1::secrets_client::SecretsClient;
 use holdfast_api::v1::services_client::ServicesClient;
 use holdfast_api::v1::sites_client::SitesClient;
 use holdfast_api::v1::snapshots_client::SnapshotsClient;
+use holdfast_api::v1::tasks_client::TasksClient;
 use holdfast_api::v1::volumes_client::VolumesClient;
 use std::future::Future;
 use std::time::Duration;
@@ -84,7 +87,7 @@ services! {
     ClusterClient SnapshotsClient ServicesClient InstancesClient OperationsClient EndpointsClient AgentsClient
     JobsClient VolumesClient RolloutsClient GroupsClient BackupsClient AccessClient SecretsClient AuditClient
     SitesClient SchedulingClient ChangesClient GuardClient EntitiesClient EntityStoreClient DiagnosticsClient
-    CertificatesClient
+    CertificatesClient TasksClient InstanceAccessClient RoutingClient
 }
 
 /// Returns a generated client that uses `connection`.

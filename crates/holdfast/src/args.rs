@@ -146,6 +146,9 @@ pub enum Command {
     /// List or cancel backups and the operations of external controllers
     #[command(alias = "operations")]
     Operation(command::operation::Args),
+    /// Run programs that are meant to exit, such as migrations, and show their history
+    #[command(alias = "tasks")]
+    Task(command::task::Args),
     /// Submit, inspect and process a service's jobs
     #[command(alias = "jobs")]
     Job(command::job::Args),

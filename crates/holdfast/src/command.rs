@@ -35,6 +35,7 @@ mod signals;
 pub mod site;
 pub mod snapshot;
 pub mod status;
+pub mod task;
 pub mod tls;
 mod unavailable;
 pub mod volume;
@@ -116,6 +117,7 @@ pub fn run(args: Args) -> Result {
         Command::Instance(args) => on_one_thread(instance::run(session(&global, output)?, args))?,
         Command::Operation(args) => on_one_thread(operation::run(session(&global, output)?, args))?,
         Command::Job(args) => on_one_thread(job::run(session(&global, output)?, args))?,
+        Command::Task(args) => on_one_thread(task::run(session(&global, output)?, args))?,
         Command::Entity(args) => on_one_thread(entity::run(&global, output, *args))?,
         Command::Volume(args) => on_one_thread(volume::run(session(&global, output)?, args))?,
         Command::Secret(args) => on_one_thread(secret::run(session(&global, output)?, args))?,

@@ -32,6 +32,8 @@ pub struct Failure {
     outcome: Outcome,
     message: String,
     hint: String,
+    /// The exit status of a user's program, which replaces that of `outcome`.
+    exit_status: Option<u8>,
 }
 
 /// The result of a command.
@@ -44,6 +46,7 @@ impl Failure {
             outcome: Outcome::Failed,
             message: message.into(),
             hint: String::new(),
+            exit_status: None,
         }
     }
 
@@ -53,6 +56,7 @@ impl Failure {
             outcome: Outcome::Usage,
             message: message.into(),
             hint: String::new(),
+            exit_status: None,
         }
     }
 
@@ -62,12 +66,19 @@ impl Failure {
             outcome: Outcome::Unavailable,
             message: message.into(),
             hint: String::new(),
+            exit_status: None,
         }
     }
 
     /// Adds a hint that names the next step.
     pub fn with_hint(mut self, hint: impl Into<String>) -> Failure {
         self.hint = hint.into();
+        self
+    }
+
+    /// Makes the process exit like a user's program that has failed.
+    pub fn with_exit_status(mut self, status: i32) -> Failure {
+        self.exit_status = u8::try_from(status).ok().filter(|status| *status != 0);
         self
     }
 
@@ -79,11 +90,13 @@ impl Failure {
 
     /// Prints the failure to stderr and returns the exit status.
     pub fn report(&self) -> ExitCode {
-        eprintln!("error: {self}");
+        if !self.message.is_empty() {
+            eprintln!("error: {self}");
+        }
         if !self.hint.is_empty() {
             eprintln!("hint: {}", self.hint);
         }
-        ExitCode::from(self.outcome.code())
+        ExitCode::from(self.exit_status.unwrap_or(self.outcome.code()))
     }
 }
 
@@ -122,6 +135,7 @@ impl From<holdfast_client::Error> for Failure {
             outcome,
             message: error.to_string(),
             hint,
+            exit_status: None,
         }
     }
 }

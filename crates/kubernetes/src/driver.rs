@@ -12,6 +12,7 @@
 //! - A start that may have run is reported as ended only on evidence. The absence of its Pod is none.
 //! - A claim is deleted only by `EraseVolume`.
 
+mod access;
 pub(crate) mod api;
 mod exec;
 mod lifecycle;

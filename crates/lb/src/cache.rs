@@ -6,10 +6,17 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use env::Env;
 use holdfast_client::v1;
 use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
+
+/// Delay before retrying a write, and the longest pause between two writes.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Everything that a restarted load balancer needs in order to serve.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -67,11 +74,14 @@ pub struct CacheFile {
 impl CacheFile {
     /// Locates the file in `dir`, creating the directory if needed.
     pub fn in_dir(dir: &Path) -> io::Result<CacheFile> {
+        CacheFile::named(dir, "endpoints")
+    }
+
+    /// Like [`CacheFile::in_dir`] for a file with other content.
+    pub fn named(dir: &Path, name: &str) -> io::Result<CacheFile> {
         dir.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        Ok(CacheFile {
-            path: dir.join("endpoints"),
-        })
+        Ok(CacheFile { path: dir.join(name) })
     }
 
     /// Reads the cache for `service`. Returns an empty cache if the file is missing, corrupt or for another
@@ -81,14 +91,10 @@ impl CacheFile {
             service: service.to_owned(),
             ..EndpointCache::default()
         };
-        let cache = match fs::read(&self.path) {
-            Ok(bytes) => unseal(&bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return empty,
-            Err(error) => Err(error.to_string()),
-        };
-        match cache {
-            Ok(cache) if cache.service == service => cache,
-            Ok(cache) => {
+        match self.decode::<EndpointCache>() {
+            Ok(None) => empty,
+            Ok(Some(cache)) if cache.service == service => cache,
+            Ok(Some(cache)) => {
                 tracing::warn!(
                     path = %self.path.display(), of = cache.service,
                     "ignoring another service's endpoint cache"
@@ -102,7 +108,34 @@ impl CacheFile {
         }
     }
 
-    /// Atomically and durably replaces the file with an encoded [`EndpointCache`].
+    /// Returns the file's message, or `None` if there is no file.
+    pub fn decode<M: Message + Default>(&self) -> Result<Option<M>, String> {
+        match fs::read(&self.path) {
+            Ok(bytes) => unseal(&bytes).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Writes the message in `cache` whenever it changes.
+    pub async fn persist(self, mut cache: watch::Receiver<impl Message>, env: Env) {
+        while cache.changed().await.is_ok() {
+            let started = Instant::now();
+            let content = cache.borrow_and_update().encode_to_vec();
+            // Encoding a large service takes milliseconds, during which no change can be applied.
+            let pause = RETRY_DELAY.min(started.elapsed() * 50);
+            let file = self.clone();
+            let written = env.blocking.run(move || file.write(&content)).await;
+            if let Err(error) = written.and_then(|written| written) {
+                tracing::warn!(%error, "failed to save endpoints; a restart will need a controller");
+                cache.mark_changed();
+                sleep(RETRY_DELAY).await;
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Atomically and durably replaces the file with an encoded message.
     pub fn write(&self, content: &[u8]) -> io::Result<()> {
         let temporary = self.path.with_extension("new");
         let mut file = File::create(&temporary)?;
@@ -117,10 +150,10 @@ impl CacheFile {
     }
 }
 
-fn unseal(bytes: &[u8]) -> Result<EndpointCache, String> {
+fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
     match bytes.split_first_chunk() {
         Some((checksum, content)) if u64::from_le_bytes(*checksum) == xxh3_64(content) => {
-            EndpointCache::decode(content).map_err(|error| error.to_string())
+            M::decode(content).map_err(|error| error.to_string())
         }
         _ => Err("checksum mismatch".to_owned()),
     }

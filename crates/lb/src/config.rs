@@ -111,10 +111,8 @@ impl Config {
     /// Validates the settings and creates a controller client. `first` selects the controller to try first.
     pub(crate) fn client(&self, env: &Env, first: usize, spread: Spread) -> Result<Client, Error> {
         let invalid = |setting, reason: String| Error::Setting { setting, reason };
-        for (setting, value) in [("service", &self.service), ("name", &self.name)] {
-            if value.is_empty() {
-                return Err(invalid(setting, "must not be empty".to_owned()));
-            }
+        if self.name.is_empty() {
+            return Err(invalid("name", "must not be empty".to_owned()));
         }
         let options = Options {
             connect_timeout: CONNECT_TIMEOUT,

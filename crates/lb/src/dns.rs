@@ -8,14 +8,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use env::Connection;
+use env::{Connection, NetListener};
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode};
+use hickory_proto::rr::Name;
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
+use crate::acceptor::Acceptor;
+use crate::monitor::Metrics;
 pub use zone::Zone;
 
 /// The largest UDP message, which avoids IP fragmentation.
@@ -31,12 +34,33 @@ enum Transport {
     Tcp,
 }
 
-/// Binds `address`, and returns a future that serves queries there until it is dropped.
-pub async fn listen_udp(address: &str, zone: Arc<Zone>) -> io::Result<impl Future<Output = ()> + use<>> {
-    Ok(serve_udp(Arc::new(udp::Socket::bind(address).await?), zone))
+/// Returns the zone that a name may be in.
+pub type Zones = Arc<dyn Fn(&Name) -> Option<Arc<Zone>> + Send + Sync>;
+
+/// Binds the listener's address for UDP too, and returns a future that serves queries until it is dropped.
+pub async fn serve(
+    listener: Box<dyn NetListener>,
+    zones: Zones,
+    acceptor: Arc<Acceptor>,
+    metrics: Arc<Metrics>,
+) -> io::Result<impl Future<Output = ()>> {
+    let socket = Arc::new(udp::Socket::bind(&listener.local_address()).await?);
+    tracing::info!(address = listener.local_address(), "serving DNS");
+    Ok(async move {
+        let closed = CancellationToken::new();
+        let _close_on_drop = closed.clone().drop_guard();
+        let tcp = acceptor.accept(listener, metrics, |connection, slot| {
+            let zones = zones.clone();
+            tokio::spawn(closed.clone().run_until_cancelled_owned(async move {
+                serve_tcp(&zones, connection).await;
+                drop(slot);
+            }));
+        });
+        tokio::join!(tcp, serve_udp(socket, zones.clone()));
+    })
 }
 
-async fn serve_udp(socket: Arc<udp::Socket>, zone: Arc<Zone>) {
+async fn serve_udp(socket: Arc<udp::Socket>, zones: Zones) {
     let mut queries = JoinSet::new();
     let mut buffer = vec![0; MAX_UDP_BYTES.into()];
     loop {
@@ -48,30 +72,30 @@ async fn serve_udp(socket: Arc<udp::Socket>, zone: Arc<Zone>) {
             continue;
         };
         let socket = socket.clone();
-        let zone = zone.clone();
+        let zones = zones.clone();
         let query = buffer[..length].to_vec();
         queries.spawn(async move {
-            let response = respond(&zone, &query, Transport::Udp).await?;
+            let response = respond(&zones, &query, Transport::Udp).await?;
             socket.reply(&response, client).await.ok()
         });
     }
 }
 
 /// Serves a TCP client until it disconnects, stalls or sends a malformed message.
-pub async fn serve_tcp(zone: &Zone, mut client: Connection) {
-    while let Ok(Some(())) = timeout(TCP_TIMEOUT, exchange(zone, &mut client)).await {}
+async fn serve_tcp(zones: &Zones, mut client: Connection) {
+    while let Ok(Some(())) = timeout(TCP_TIMEOUT, exchange(zones, &mut client)).await {}
 }
 
-async fn exchange(zone: &Zone, client: &mut Connection) -> Option<()> {
+async fn exchange(zones: &Zones, client: &mut Connection) -> Option<()> {
     let mut query = vec![0; client.read_u16().await.ok()?.into()];
     client.read_exact(&mut query).await.ok()?;
-    let response = respond(zone, &query, Transport::Tcp).await?;
+    let response = respond(zones, &query, Transport::Tcp).await?;
     let length = u16::try_from(response.len()).ok()?.to_be_bytes();
     client.write_all(&[&length[..], &response].concat()).await.ok()
 }
 
 /// Returns the encoded response, or `None` if `bytes` is not a well-formed request.
-async fn respond(zone: &Zone, bytes: &[u8], transport: Transport) -> Option<Vec<u8>> {
+async fn respond(zones: &Zones, bytes: &[u8], transport: Transport) -> Option<Vec<u8>> {
     let request = Message::from_vec(bytes).ok()?;
     if request.metadata.message_type != MessageType::Query {
         return None;
@@ -83,19 +107,23 @@ async fn respond(zone: &Zone, bytes: &[u8], transport: Transport) -> Option<Vec<
         edns.set_max_payload(MAX_UDP_BYTES);
         response.set_edns(edns);
     }
+    let zone = zones(request.queries.first().map_or(&Name::root(), |query| &query.name));
     let code = match request.queries.as_slice() {
         _ if request.metadata.op_code != OpCode::Query => ResponseCode::NotImp,
         [query] => {
             response.add_query(query.clone());
-            match request.version() {
-                0 => zone.answer(query, &mut response).await,
+            match (request.version(), &zone) {
+                (0, Some(zone)) => zone.answer(query, &mut response).await,
+                (0, None) => ResponseCode::Refused,
                 _ => ResponseCode::BADVERS,
             }
         }
         _ => ResponseCode::FormErr,
     };
     response.metadata.response_code = code;
-    zone.record_response(code);
+    if let Some(zone) = zone {
+        zone.record_response(code);
+    }
     let limit = match transport {
         Transport::Udp => request.max_payload().min(MAX_UDP_BYTES),
         Transport::Tcp => u16::MAX,

@@ -117,6 +117,14 @@ const REPORTS_PER_CLOCK_SYNC: u32 = 60;
 /// Minimum time between two reports.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How many reports a load balancer sends after its start if it gets no request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FirstReports {
+    Several,
+    /// For a process with many services, most of which may be idle.
+    One,
+}
+
 /// Sends periodic load reports to the controllers.
 pub struct LoadReporter {
     /// Client for the controllers.
@@ -129,6 +137,7 @@ pub struct LoadReporter {
     pub env: Env,
     /// Limits the warnings about denied reports.
     pub denials: WarningLimiter,
+    pub first_reports: FirstReports,
 }
 
 impl LoadReporter {
@@ -138,10 +147,10 @@ impl LoadReporter {
         let mut version_cursor = VersionCursor::default();
         let mut ahead_ms = 0;
         let mut until_clock_sync = 0_u32;
-        let mut empty = 0_u32;
-        let mut has_reported_idle = true;
+        let mut has_reported_idle = self.first_reports == FirstReports::Several;
+        let mut empty = if has_reported_idle { 0 } else { MAX_EMPTY_REPORTS };
         loop {
-            if until_clock_sync == 0 {
+            if until_clock_sync == 0 && empty < MAX_EMPTY_REPORTS {
                 // Without the clock offset, reports would not align with buckets, and some would be
                 // overwritten.
                 (ahead_ms, until_clock_sync) = match self.ahead_ms().await {
@@ -173,7 +182,7 @@ impl LoadReporter {
                 version_cursor.acknowledge(by_version);
                 has_reported_idle = empty > 0;
             }
-            until_clock_sync -= 1;
+            until_clock_sync = until_clock_sync.saturating_sub(1);
             sleep(MIN_REPORT_INTERVAL).await;
         }
     }

@@ -11,6 +11,8 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+use crate::all::Shared;
+use crate::open_files::WarningLimiter;
 use crate::proxy::Proxy;
 use crate::rejection::Rejection;
 
@@ -35,7 +37,8 @@ pub struct Metrics {
     /// Ejections of failing instances.
     pub ejections: Counter,
     /// Connections that could not be accepted or opened for lack of file descriptors.
-    pub open_file_errors: Counter,
+    open_file_errors: Counter,
+    open_file_warnings: WarningLimiter,
     /// Open client connections.
     pub connections: Arc<AtomicU32>,
     /// Maximum number of client connections.
@@ -63,6 +66,7 @@ impl Default for Metrics {
             retries: Counter::default(),
             ejections: Counter::default(),
             open_file_errors: Counter::default(),
+            open_file_warnings: WarningLimiter::default(),
             connections: Arc::default(),
             connection_limit: Gauge::default(),
             listeners: Gauge::default(),
@@ -90,6 +94,14 @@ impl Metrics {
         self.tcp_closed.get_or_create(&[("reason", reason)]).inc();
     }
 
+    /// Counts and logs a failure to accept or open a connection for lack of file descriptors.
+    pub fn record_open_file_error(&self, error: &std::io::Error, now_ms: u64) {
+        self.open_file_errors.inc();
+        if self.open_file_warnings.allow(now_ms) {
+            tracing::warn!(%error, "reached the open file limit; raise it with ulimit -n or LimitNOFILE");
+        }
+    }
+
     /// Counts a DNS response.
     pub fn record_dns_response(&self, code: &'static str) {
         self.dns_responses.get_or_create(&[("code", code)]).inc();
@@ -103,7 +115,19 @@ impl Metrics {
             .unwrap_or_else(PoisonError::into_inner) = errors;
     }
 
-    fn register(&self, registry: &mut Registry) {
+    /// Returns why TCP listeners cannot be opened.
+    pub fn tcp_bind_errors(&self) -> Vec<String> {
+        let errors = self
+            .tcp_bind_errors
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        errors
+            .iter()
+            .map(|(address, error)| format!("cannot listen on {address}: {error}"))
+            .collect()
+    }
+
+    pub fn register(&self, registry: &mut Registry) {
         let help = "Number of responses to clients, by HTTP status";
         registry.register("responses", help, self.responses.clone());
         let help = "Number of requests that got no response from an instance, by reason";
@@ -135,33 +159,38 @@ impl Metrics {
     }
 }
 
-/// Observes the load balancer that [`crate::run_monitored`] runs. Clones observe the same one.
+/// Observes the load balancer that [`crate::run_monitored`] or [`crate::run_all`] runs. Clones observe the same one.
 #[derive(Clone, Default)]
-pub struct Monitor(pub(crate) Arc<OnceLock<Arc<Proxy>>>);
+pub struct Monitor(pub(crate) Arc<OnceLock<Observed>>);
+
+pub(crate) enum Observed {
+    One(Arc<Proxy>),
+    All(Arc<Shared>),
+}
 
 impl Monitor {
     /// Returns the metrics in the OpenMetrics text format.
     pub fn metrics(&self) -> String {
         let mut registry = Registry::with_prefix("holdfast_lb");
         logsink::register_metrics(&mut registry);
-        if let Some(proxy) = self.0.get() {
-            proxy.metrics.register(&mut registry);
-            register_samples(proxy, &mut registry);
-            if let Some(tls) = &proxy.tls {
-                tls.register(&mut registry);
+        match self.0.get() {
+            None => {}
+            Some(Observed::One(proxy)) => register_service(proxy, &mut registry),
+            Some(Observed::All(shared)) => {
+                shared.register(&mut registry);
+                return merge_families(&encode(&registry));
             }
         }
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry)
-            .expect("writing to a string succeeds");
-        text
+        encode(&registry)
     }
 
     /// Returns the reasons why the load balancer should not receive requests. Having no instance or no
     /// controller is not one: a request wakes a service that has scaled to zero, and endpoints are cached.
     pub fn not_ready_reasons(&self) -> Vec<String> {
-        let Some(proxy) = self.0.get() else {
-            return vec!["starting".to_owned()];
+        let proxy = match self.0.get() {
+            None => return vec!["starting".to_owned()],
+            Some(Observed::All(shared)) => return shared.not_ready_reasons(),
+            Some(Observed::One(proxy)) => proxy,
         };
         let reasons = [
             (proxy.stop.is_cancelled(), "stopping"),
@@ -172,18 +201,47 @@ impl Monitor {
             (proxy.metrics.listeners.get() == 0, "no listen address is open"),
         ];
         let applicable = reasons.into_iter().filter(|(applies, _)| *applies);
-        let errors = proxy
-            .metrics
-            .tcp_bind_errors
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let errors = errors
-            .iter()
-            .map(|(address, error)| format!("cannot listen on {address}: {error}"));
         applicable
             .map(|(_, reason)| reason.to_owned())
-            .chain(errors)
+            .chain(proxy.metrics.tcp_bind_errors())
             .collect()
+    }
+}
+
+fn encode(registry: &Registry) -> String {
+    let mut text = String::new();
+    prometheus_client::encoding::text::encode(&mut text, registry).expect("writing to a string succeeds");
+    text
+}
+
+/// Joins the samples of each metric. The library describes a metric again for each set of labels that it is registered with, which
+/// the format forbids.
+fn merge_families(text: &str) -> String {
+    let mut families: BTreeMap<&str, String> = BTreeMap::new();
+    for block in text.trim_end_matches("# EOF\n").split("# HELP ").skip(1) {
+        let (name, _) = block.split_once(' ').unwrap_or_default();
+        match families.get_mut(name) {
+            Some(family) => family.extend(
+                block
+                    .split_inclusive('\n')
+                    .skip(1)
+                    .filter(|line| !line.starts_with('#')),
+            ),
+            None => drop(families.insert(name, format!("# HELP {block}"))),
+        }
+    }
+    families.into_values().chain(["# EOF\n".to_owned()]).collect()
+}
+
+/// Adds the current values of a service's metrics.
+pub(crate) fn register_service(proxy: &Proxy, registry: &mut Registry) {
+    proxy.metrics.register(registry);
+    register_samples(proxy, registry);
+    if let Some(tls) = &proxy.tls {
+        tls.handshakes.register(registry);
+        if let Some(expires_ms) = tls.expires_ms() {
+            crate::tls::register_expiry(registry, expires_ms);
+        }
     }
 }
 

@@ -46,7 +46,7 @@ use crate::instance::Instance;
 use crate::journal::Journal;
 use crate::load::{InFlightGuard, LoadCounters};
 use crate::monitor::Metrics;
-use crate::open_files::{self, WarningLimiter};
+use crate::open_files;
 use crate::rejection::Rejection;
 use crate::table::RoutingTable;
 use crate::tls::TlsTerminator;
@@ -76,12 +76,11 @@ pub struct Proxy {
     /// Set if the listeners terminate TLS.
     pub tls: Option<TlsTerminator>,
     /// Counters for monitoring.
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     /// Number of requests that are waiting for an instance.
     pub held: Arc<AtomicU32>,
     turn: AtomicU64,
     budget: RetryBudget,
-    open_file_warnings: WarningLimiter,
 }
 
 /// How a request is routed and whether it can be retried.
@@ -122,8 +121,7 @@ impl Proxy {
             budget: RetryBudget::default(),
             held: Arc::default(),
             tls: None,
-            metrics: Metrics::default(),
-            open_file_warnings: WarningLimiter::default(),
+            metrics: Arc::default(),
         }
     }
 
@@ -287,7 +285,8 @@ impl Proxy {
             request = match failure {
                 SendError::Unsent(request, error) => {
                     if open_files::is_exhausted(&error) {
-                        self.record_open_file_error(&error)
+                        self.metrics
+                            .record_open_file_error(&error, self.env.clock.now_ms())
                     } else {
                         self.record_failure(&table, &instance, FailureKind::Unreachable, &error)
                     }
@@ -371,14 +370,6 @@ impl Proxy {
             instance: instance.clone(),
             in_flight,
         })
-    }
-
-    /// Counts and logs a failure to accept or open a connection for lack of file descriptors.
-    pub fn record_open_file_error(&self, error: &std::io::Error) {
-        self.metrics.open_file_errors.inc();
-        if self.open_file_warnings.allow(self.env.clock.now_ms()) {
-            tracing::warn!(%error, "reached the open file limit; raise it with ulimit -n or LimitNOFILE");
-        }
     }
 
     fn record_failure(

@@ -229,7 +229,10 @@ impl TcpProxy {
 
     fn record_failure(&self, member: &Member, address: &str, error: &io::Error) {
         if open_files::is_exhausted(error) {
-            return self.proxy.record_open_file_error(error);
+            return self
+                .proxy
+                .metrics
+                .record_open_file_error(error, self.proxy.env.clock.now_ms());
         }
         self.proxy.metrics.tcp_connect_failures.inc();
         let now_ms = self.proxy.env.clock.now_ms();

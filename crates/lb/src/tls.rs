@@ -1,11 +1,12 @@
 //! TLS termination. A handshake runs in its connection's task, so a slow client does not delay accepting others.
 //! Its result is an ordinary [`Connection`], which the rest of the load balancer serves like a plaintext one.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::time::Duration;
 
-use env::Connection;
+use env::{Connection, Env};
 use holdfast_tls::{ClientAuth, Tls, TlsFiles};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -41,8 +42,7 @@ pub struct TlsTerminator {
     pub tcp: bool,
     tls: Tls,
     client_auth: ClientAuth,
-    handshakes: Family<[(&'static str, &'static str); 1], Counter>,
-    warnings: WarningLimiter,
+    pub handshakes: Handshakes,
 }
 
 impl TlsTerminator {
@@ -63,21 +63,49 @@ impl TlsTerminator {
                 Some(_) => ClientAuth::Required,
                 None => ClientAuth::None,
             },
-            handshakes: Family::default(),
-            warnings: WarningLimiter::default(),
+            handshakes: Handshakes::default(),
         })
     }
 
-    /// Returns the decrypted connection, or `None` if the handshake fails or the load balancer stops first.
+    /// See [`Handshakes::complete`].
     pub async fn accept(&self, proxy: &Proxy, connection: Connection, alpn: &[&[u8]]) -> Option<Connection> {
         let client = connection.remote().clone();
-        // Boxed, because the connection's task would otherwise keep room for the handshake's state.
-        let handshake = Box::pin(self.tls.accept(connection, self.client_auth, alpn));
-        let handshake = timeout(HANDSHAKE_TIMEOUT, handshake);
-        let (result, reason) = match proxy.stop.run_until_cancelled(handshake).await? {
-            Ok(Ok(stream)) => {
+        let handshake = async {
+            Ok(Connection::new(
+                self.tls.accept(connection, self.client_auth, alpn).await?,
+                &client,
+            ))
+        };
+        let completed = self.handshakes.complete(&proxy.env, &client, Box::pin(handshake));
+        proxy.stop.run_until_cancelled(completed).await?
+    }
+
+    /// When the certificate expires, in milliseconds since the Unix epoch.
+    pub fn expires_ms(&self) -> Option<u64> {
+        self.tls.expires_ms()
+    }
+}
+
+/// Limits, counts and logs handshakes.
+#[derive(Default)]
+pub struct Handshakes {
+    results: Family<[(&'static str, &'static str); 1], Counter>,
+    warnings: WarningLimiter,
+}
+
+impl Handshakes {
+    /// Returns the decrypted connection, or `None` if the handshake fails. That is boxed, because the connection's task would
+    /// otherwise keep room for its state.
+    pub async fn complete(
+        &self,
+        env: &Env,
+        client: &str,
+        handshake: Pin<Box<impl Future<Output = io::Result<Connection>>>>,
+    ) -> Option<Connection> {
+        let (result, reason) = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok(connection)) => {
                 self.count("ok");
-                return Some(Connection::new(stream, &client));
+                return Some(connection);
             }
             Ok(Err(error)) => match error.kind() {
                 // TCP health checks end this way, so it is not logged.
@@ -91,7 +119,7 @@ impl TlsTerminator {
         };
         self.count(result);
         if let Some(reason) = reason
-            && self.warnings.allow(proxy.env.clock.now_ms())
+            && self.warnings.allow(env.clock.now_ms())
         {
             tracing::warn!(%client, reason, "TLS handshake failed");
         }
@@ -99,17 +127,17 @@ impl TlsTerminator {
     }
 
     fn count(&self, result: &'static str) {
-        self.handshakes.get_or_create(&[("result", result)]).inc();
+        self.results.get_or_create(&[("result", result)]).inc();
     }
 
-    /// Adds the current values of the TLS metrics.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Number of TLS handshakes with clients, by result";
-        registry.register("tls_handshakes", help, self.handshakes.clone());
-        if let Some(expires_ms) = self.tls.expires_ms() {
-            let help = "When the certificate of the listeners expires, in seconds since the Unix epoch";
-            let seconds = ConstGauge::new((expires_ms / 1000) as i64);
-            registry.register("tls_certificate_expiry_timestamp_seconds", help, seconds);
-        }
+        registry.register("tls_handshakes", help, self.results.clone());
     }
+}
+
+pub fn register_expiry(registry: &mut Registry, expires_ms: u64) {
+    let help = "When the certificate of the listeners expires, in seconds since the Unix epoch";
+    let seconds = ConstGauge::new((expires_ms / 1000) as i64);
+    registry.register("tls_certificate_expiry_timestamp_seconds", help, seconds);
 }

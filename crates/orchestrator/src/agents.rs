@@ -150,15 +150,21 @@ async fn receive_messages(
         if std::mem::take(&mut is_silent) {
             set_silent(None);
         }
-        let utilization = match &what {
-            Some(What::Hello(hello)) => hello.utilization,
+        let hello = match &what {
+            Some(What::Hello(hello)) => Some(hello),
             _ => None,
         };
-        services.hosts.record_message(host, utilization);
+        if services.hosts.record_message(host, hello) {
+            services.requests.add_all();
+        }
         let report = match what {
             Some(What::Facts(report)) => report,
             Some(What::Log(chunk)) => {
                 connection.complete_log_read(chunk);
+                continue;
+            }
+            Some(What::Answer(answer)) => {
+                connection.complete_query(answer);
                 continue;
             }
             // An agent opens a new stream to change its labels or capacity.
@@ -269,6 +275,8 @@ async fn describe(core: &Core, services: &ReconcilerState, hosts: &[Host]) -> Ve
             controllers: controllers(host) as u32,
             instances: services.hosts.instances_on(host.id) as u32,
             devices: hello.devices,
+            drivers: hello.drivers,
+            driver_errors: hello.driver_errors,
             reserved_cpu_milli,
             reserved_memory_bytes,
             utilization: hello.utilization,

@@ -32,14 +32,17 @@ mod assignments;
 pub mod backup;
 mod cache;
 pub mod drill;
+mod errands;
 mod failover_spans;
 pub mod guard;
 pub mod hosts;
 mod metrics;
 mod pass;
+mod prerequisite;
 mod queue;
 mod requests;
 pub mod rotation;
+pub(crate) mod routes;
 pub(crate) mod topology;
 pub mod wire;
 

@@ -5,6 +5,7 @@
 //! Handlers only read and write records. Acting on them is left to `crate::reconciler`, on the leader of the
 //! service's partition.
 
+mod access;
 mod apply;
 mod capacity;
 mod change;
@@ -12,12 +13,15 @@ mod endpoints;
 mod envoy;
 mod group;
 mod guard;
+mod image;
 mod job;
 pub(crate) mod listing;
 mod operation;
+mod routing;
 mod scheduling;
 mod secret;
 mod site;
+mod task;
 pub(crate) mod view;
 mod volume;
 mod write;
@@ -87,6 +91,11 @@ pub(crate) fn register(
     registry.grpc(v1::rollouts_server::RolloutsServer::new(service.clone()));
     registry.grpc(v1::sites_server::SitesServer::new(service.clone()));
     registry.grpc(v1::scheduling_server::SchedulingServer::new(service.clone()));
+    registry.grpc(v1::tasks_server::TasksServer::new(service.clone()));
+    registry.grpc(v1::routing_server::RoutingServer::new(service.clone()));
+    registry.grpc(v1::instance_access_server::InstanceAccessServer::new(
+        service.clone(),
+    ));
     registry.grpc(v1::groups_server::GroupsServer::new(service.clone()));
     registry.grpc(ChangesServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(GuardServer::new(service.clone()).max_decoding_message_size(MAX_REQUEST_BYTES));

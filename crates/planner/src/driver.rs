@@ -66,11 +66,12 @@ impl<'a> Pass<'a> {
         status: &mut Status,
     ) -> Pass<'a> {
         let mut changes = Changes::new(snapshot.all);
-        let gates = changes.gates(snapshot, hosts);
+        let gates = changes.gates(snapshot, hosts).with_prerequisite(snapshot.all);
         let transition = rollout::advance(snapshot, &gates, status);
         changes.awaits_traffic = gates.awaits_traffic;
-        changes.defers_starts = transition.rollback_to != 0;
-        if transition.halts {
+        let awaits_task = gates.prerequisite.is_some();
+        changes.defers_starts = transition.rollback_to != 0 || (awaits_task && status.last_good == 0);
+        if transition.halts || awaits_task {
             changes.halt();
         }
         Pass {
@@ -93,7 +94,12 @@ impl<'a> Pass<'a> {
         for at_ms in transition.wake_ms.into_iter().chain(self.gates.wake_ms) {
             plan.wake(at_ms);
         }
-        let problems: Vec<Reason> = transition.held.into_iter().chain(problems).collect();
+        let problems: Vec<Reason> = transition
+            .held
+            .into_iter()
+            .chain(self.gates.prerequisite.clone())
+            .chain(problems)
+            .collect();
         let is_idle = step.instances.is_empty() && plan.groups.is_empty();
         self.changes
             .advance(self.snapshot, hosts, &self.gates, &problems, is_idle, &mut plan);

@@ -31,6 +31,8 @@ pub(crate) enum Reason {
     NoInstances,
     #[error("not scaling down, because {0} has stopped reporting its load")]
     LoadUnknown(String),
+    #[error("waiting for task {task}{}{progress}", if .progress.is_empty() { "" } else { ": " })]
+    Prerequisite { task: String, progress: String },
     #[error("the service is paused")]
     ServicePaused,
     /// With the likely cause.
@@ -166,6 +168,7 @@ impl Reason {
             Reason::ChangePaused(_) => ReasonKind::ChangePaused,
             Reason::NoEvidence { .. } | Reason::FailedOutsideWave { .. } => ReasonKind::NoEvidence,
             Reason::TooFewRequests { .. } => ReasonKind::TooFewRequests,
+            Reason::Prerequisite { .. } => ReasonKind::Prerequisite,
             Reason::NoInstances => ReasonKind::NoInstances,
             Reason::ServicePaused => ReasonKind::ServicePaused,
             Reason::LoadUnknown(_) => ReasonKind::LoadUnknown,

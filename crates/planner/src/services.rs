@@ -22,8 +22,8 @@
 //! | `lifecycle` | The hook that runs | The draft's group |
 //! | `status` | Phase and health | The draft's status; returns the problems |
 //!
-//! `driver` runs them for a service without components, and [`crate::components`] for each group. The stages follow these
-//! rules:
+//! `driver` runs them for a service without components, and [`crate::components`] for each group. A task has
+//! `tasks` instead, which uses a few of them. The stages follow these rules:
 //!
 //! - An instance is started or stopped only after the step that says so is committed.
 //! - An instance changes state at most once per step.
@@ -57,6 +57,7 @@ mod restarts;
 mod scale;
 pub(crate) mod sites;
 mod status;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod unknown;
@@ -128,6 +129,9 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     let Some(spec) = all.spec().filter(|_| is_managed(all)) else {
         return ServicePlan::default();
     };
+    if let Some(policy) = &spec.task {
+        return tasks::plan(input, limits, spec, policy);
+    }
     let mut permits = Permits::new(permits::gate(all, input.now_ms, input.wall_ms));
     let size = scale::decide(input, spec, &permits.gate);
     let mut status = all.service.status.clone();

@@ -12,6 +12,7 @@ mod guard;
 mod job;
 mod operation;
 mod step;
+mod task;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -107,6 +108,8 @@ fn dispatch(edit: &mut Edit<'_, '_>, change: &Change) -> Result<CommandResult, C
         Change::SetMaintenance(enabled) => edit.set_maintenance(*enabled),
         Change::StartBackup(_) => edit.start_backup(),
         Change::StartDrill(_) => edit.start_drill(),
+        Change::StartRun(request) => edit.start_run(request),
+        Change::SetPrerequisite(request) => edit.set_prerequisite(request),
         Change::SetPolicies(request) => edit.set_policies(request),
         Change::CheckRequest(request) => edit.check_external_request(request),
         Change::Admit(request) => edit.admit(request),

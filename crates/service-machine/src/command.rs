@@ -14,6 +14,7 @@ use super::operation::Operation;
 use super::record::{Instance, InstanceIntent, Status};
 use super::spec::Spec;
 use super::state::Desired;
+use super::task::{Prerequisite, StartRun};
 use super::volume::{Volume, VolumeId};
 pub use guard::{Admit, CheckRequest, OverrideId, RequestOverride, SetPolicies};
 pub use job::{CancelJob, ClaimJob, ReportJob, SubmitJob};
@@ -29,7 +30,7 @@ pub struct ServiceCommand {
     #[prost(
         oneof = "Change",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, \
-                27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
+                27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39"
     )]
     pub change: Option<Change>,
     /// Applies the change even if it abandons the only copy of an instance's data.
@@ -187,6 +188,12 @@ pub enum Change {
     /// Starts a restore drill, unless one is in progress. Replies `Allocated` with the id of its operation.
     #[prost(message, tag = "37")]
     StartDrill(Empty),
+    /// Commits a run of a task, or returns the existing one with the same token. Replies `Allocated` with its id.
+    #[prost(message, tag = "38")]
+    StartRun(StartRun),
+    /// Records how far the task has got that the desired version waits for.
+    #[prost(message, tag = "39")]
+    SetPrerequisite(Prerequisite),
 }
 
 impl ServiceCommand {
@@ -200,6 +207,7 @@ impl ServiceCommand {
             Some(Change::AttachVolume(_) | Change::DeleteVolume(_) | Change::Promote(_)) => false,
             Some(Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_)) => false,
             Some(Change::StartDrill(_)) => false,
+            Some(Change::StartRun(_) | Change::SetPrerequisite(_)) => true,
             Some(Change::Reset(_) | Change::RequestOverride(_) | Change::RevokeOverride(_)) => false,
             Some(Change::BeginRebalance(_) | Change::ControlPlan(_) | Change::SetMaintenance(_)) => false,
             Some(Change::SetPolicies(_) | Change::CheckRequest(_) | Change::Admit(_)) => true,

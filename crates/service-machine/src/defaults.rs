@@ -6,7 +6,7 @@
 use types::limits;
 
 use super::spec::{Launch, Port, Scaling, Spec, Traffic};
-use super::workload::{BackupPolicy, hook};
+use super::workload::{BackupPolicy, OnDisconnect, hook};
 
 /// The default for the longest drain, which is enough for a streamed response.
 pub const DRAIN_MS: u64 = 5 * 60 * 1000;
@@ -16,6 +16,12 @@ pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
 pub const UNLIMITED_RESTARTS: u32 = u32::MAX;
 /// The default of `restart.max` before [`types::epoch::ROLLOUTS_SINCE`].
 pub const LEGACY_MAX_RESTARTS: u32 = 5;
+/// How long an instance may take to become ready, and how long it may then stay unready.
+pub const READY_DEADLINE_MS: u64 = 20 * 60 * 1000;
+/// See [`READY_DEADLINE_MS`].
+pub const UNREADY_TIMEOUT_MS: u64 = 3 * 60 * 1000;
+/// The lease of a task's process.
+const TASK_LEASE_MS: u64 = 5 * 60 * 1000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The port on which an instance of an entity application serves calls.
 const ENTITIES_PORT: &str = "entities";
@@ -68,7 +74,7 @@ impl Spec {
             fill(&mut roles.failover_after_ms, 3000);
             fill(&mut self.traffic.drain_ms, Some(0));
         }
-        if self.traffic.listen.is_empty() {
+        if !self.traffic.serves_http() {
             fill(&mut self.traffic.drain_ms, Some(SHORT_DRAIN_MS));
         }
         for (name, hook) in &mut self.hooks {
@@ -100,7 +106,7 @@ impl Spec {
         if let Some(canary) = &mut self.update.canary {
             fill(&mut canary.instances, 1);
         }
-        if self.volume.is_some() && self.traffic.listen.is_empty() {
+        if self.volume.is_some() && !self.traffic.serves_http() {
             fill(&mut self.traffic.drain_ms, Some(SHORT_DRAIN_MS));
         }
         if let Some(entities) = &mut self.entities {
@@ -114,11 +120,28 @@ impl Spec {
                 self.launch.ports.push(Port { name, port: 0 });
             }
             // Callers keep their connections open, and a member hands over its shards on the stop signal.
-            if self.traffic.listen.is_empty() {
+            if !self.traffic.serves_http() {
                 fill(&mut self.traffic.drain_ms, Some(0));
             }
         }
         self.traffic.fill();
+        self.fill_task();
+    }
+
+    fn fill_task(&mut self) {
+        let Some(task) = &mut self.task else { return };
+        fill(&mut task.time_zone, "UTC".to_owned());
+        fill(&mut task.attempts, 1);
+        fill(&mut task.timeout_ms, 60 * 60 * 1000);
+        // An attempt's directory lasts as long as its log.
+        fill(&mut self.retain_data_ms, Some(0));
+        if self.launch.driver == "exec" && self.launch.kubernetes.is_none() {
+            let stop_after_ms = TASK_LEASE_MS;
+            fill(
+                &mut self.launch.on_disconnect,
+                Some(OnDisconnect { stop_after_ms }),
+            );
+        }
     }
 
     /// Whether autoscaling is enabled.
@@ -139,8 +162,8 @@ impl Launch {
             fill(&mut probe.timeout_ms, 1000);
             fill(&mut probe.successes, 1);
             fill(&mut probe.failures, 3);
-            fill(&mut probe.deadline_ms, 20 * 60 * 1000);
-            fill(&mut probe.unready_timeout_ms, 3 * 60 * 1000);
+            fill(&mut probe.deadline_ms, READY_DEADLINE_MS);
+            fill(&mut probe.unready_timeout_ms, UNREADY_TIMEOUT_MS);
         }
     }
 }
@@ -159,6 +182,10 @@ impl Scaling {
 }
 
 impl Traffic {
+    fn serves_http(&self) -> bool {
+        !self.listen.is_empty() || !self.host_names.is_empty()
+    }
+
     fn fill(&mut self) {
         fill(&mut self.drain_ms, Some(DRAIN_MS));
         fill(&mut self.queue_size, 1000);

@@ -111,6 +111,11 @@ impl Spec {
         self.any_instance(old, Spec::restarts_instance)
     }
 
+    /// Whether this spec has other secrets than `old`, and the same files and hooks.
+    pub fn changes_only_secrets(&self, old: &Spec) -> bool {
+        old.launch.secrets != self.launch.secrets && (&old.files, &old.hooks) == (&self.files, &self.hooks)
+    }
+
     /// Whether the change from `old` to this spec gives any instance another template, also in a component.
     pub fn changes_any(&self, old: &Spec) -> bool {
         self.any_instance(old, Spec::changes_instance)
@@ -135,6 +140,7 @@ impl Spec {
         let http = self.components.iter().max_by_key(|component| {
             let spec = &component.spec;
             (
+                !spec.traffic.host_names.is_empty(),
                 !spec.traffic.listen.is_empty(),
                 !spec.traffic.listeners.is_empty(),
                 !spec.launch.ports.is_empty(),
@@ -221,6 +227,23 @@ impl Spec {
             || self.components.iter().any(|part| part.spec.has_database_fields())
     }
 
+    /// Whether the spec or a component has a field that needs [`types::epoch::APPLICATIONS_SINCE`].
+    pub(crate) fn has_application_fields(&self) -> bool {
+        (self.task.is_some() || !self.before_update.is_empty())
+            || (self.launch.has_container_options() || self.launch.resolved_image.is_some())
+            || (!self.traffic.host_names.is_empty() || !self.traffic.certificate.is_empty())
+            || self
+                .components
+                .iter()
+                .any(|part| part.spec.has_application_fields())
+    }
+
+    /// The specs that have a program: those of the components, or else the service's own.
+    pub fn programs(&self) -> impl Iterator<Item = &Spec> + Clone {
+        let components = self.components.iter().map(|component| &component.spec);
+        components.chain(self.components.is_empty().then_some(self))
+    }
+
     /// Whether the spec or a component has an `[entities]` table, which needs [`types::epoch::ENTITIES_SINCE`].
     pub(crate) fn has_entities(&self) -> bool {
         self.entities.is_some() || self.components.iter().any(|part| part.spec.has_entities())
@@ -265,11 +288,6 @@ impl Launch {
         self.secrets.is_empty() == old.secrets.is_empty()
             && has_mount(self) == has_mount(old)
             && without_reloaded(self) == without_reloaded(old)
-    }
-
-    /// Its settings, if the driver is `docker`.
-    pub fn container_settings(&self) -> Option<&std::collections::BTreeMap<String, String>> {
-        (self.driver == "docker").then_some(&self.settings)
     }
 
     /// Whether an agent of protocol 0 would ignore one of the settings.

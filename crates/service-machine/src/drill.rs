@@ -105,6 +105,8 @@ impl Component {
         component.discover.retain(|name| needed.contains(name.as_str()));
         let spec = &mut component.spec;
         spec.traffic.listen.clear();
+        spec.traffic.host_names.clear();
+        spec.traffic.certificate.clear();
         spec.traffic.listeners.clear();
         spec.archive = None;
         let environment = &mut spec.launch.environment;

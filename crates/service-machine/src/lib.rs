@@ -15,6 +15,7 @@
 mod apply;
 pub mod change;
 pub mod command;
+pub mod container;
 pub mod defaults;
 mod derived;
 pub mod drill;
@@ -34,6 +35,7 @@ pub mod schedule;
 pub mod secret;
 pub mod spec;
 pub mod state;
+pub mod task;
 mod template;
 pub mod upgrade;
 pub mod validation;

@@ -55,6 +55,12 @@ pub enum ReasonKind {
     Maintenance = 22,
     /// A group's data is being upgraded, or that has failed.
     Upgrade = 23,
+    /// A new version waits for its task, or that has failed.
+    Prerequisite = 24,
+    /// The last run of a task has not succeeded.
+    RunFailed = 25,
+    /// An attempt may still be running on an unreachable host, which keeps other runs from starting.
+    RunBlocked = 26,
 }
 
 impl ReasonKind {
@@ -85,6 +91,9 @@ impl ReasonKind {
             ReasonKind::LoadUnknown => format!("service describe {service}"),
             ReasonKind::Maintenance => format!("service maintenance {service} off"),
             ReasonKind::Upgrade => format!("service topology {service}"),
+            ReasonKind::Prerequisite => "task list".to_owned(),
+            ReasonKind::RunFailed => format!("task logs {service}"),
+            ReasonKind::RunBlocked => format!("task cancel {service} RUN --confirm-stopped"),
         };
         Some(format!("holdfast {command}"))
     }

@@ -35,6 +35,7 @@ use super::policy::Permit;
 use super::reason::{ReasonKind, StopReason};
 use super::spec::{Mode, Spec};
 use super::state::{Cause, Desired, Health, InstanceState, Phase};
+use super::task::Prerequisite;
 
 /// Key of the [`Service`] record.
 pub const SERVICE: &[u8] = b"service";
@@ -156,6 +157,9 @@ pub struct Service {
     /// The results of its restore drills.
     #[prost(message, optional, tag = "16")]
     pub drills: Option<DrillHistory>,
+    /// The latest run of [`Spec::before_update`].
+    #[prost(message, optional, tag = "17")]
+    pub prerequisite: Option<Prerequisite>,
 }
 
 /// The controller that manages a service.
@@ -205,6 +209,9 @@ pub struct Status {
     /// The schema version of each entity type in the code of the stable version.
     #[prost(btree_map = "string, uint32", tag = "10")]
     pub schemas: BTreeMap<String, u32>,
+    /// For a task, the time up to which its schedule has been served; 0 if it begins anew.
+    #[prost(uint64, tag = "11")]
+    pub scheduled_wall_ms: u64,
 }
 
 /// A host was lost or failed to start an instance.
@@ -429,6 +436,9 @@ pub struct Instance {
     /// For a lost instance with a lease, the partition clock by which it has certainly stopped. Otherwise 0.
     #[prost(uint64, tag = "38")]
     pub stopped_by_ms: u64,
+    /// For an attempt of a task, the id of its run. Otherwise 0.
+    #[prost(uint64, tag = "39")]
+    pub run: u64,
 }
 
 /// The desired state of one instance.

@@ -23,6 +23,20 @@ pub struct SecretRef {
     /// Whether a change runs `reconfigure` instead of restarting the instances.
     #[prost(bool, tag = "5")]
     pub reload: bool,
+    /// Whether it holds the credentials for the image's registry, which the instance does not get.
+    #[prost(bool, tag = "6")]
+    pub registry: bool,
+}
+
+impl SecretRef {
+    /// Its path in a service file.
+    pub fn field(&self) -> String {
+        if self.registry {
+            "container.registry_secret".to_owned()
+        } else {
+            format!("secrets.{}", self.variable)
+        }
+    }
 }
 
 impl Spec {

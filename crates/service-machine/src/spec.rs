@@ -6,10 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use super::container::{ContainerOptions, ResolvedImage};
 use super::drill::Drill;
 use super::policy::{GuardPolicy, KubernetesOptions, PlanRules, SiteShare};
 use super::schedule::{ScalingSchedule, Window};
 use super::secret::SecretRef;
+use super::task::TaskPolicy;
 use super::workload::{
     ArchivePolicy, Artifact, BackupPolicy, Canary, Component, FileTemplate, Hook, HttpOptions,
     InstanceOverride, Listener, OnDisconnect, Preemptible, RecipeOrigin, ResourceLimits, Roles, Setup,
@@ -96,6 +98,12 @@ pub struct Spec {
     /// Set in the temporary service of a restore drill.
     #[prost(message, optional, tag = "27")]
     pub drill: Option<Drill>,
+    /// Makes the service a task.
+    #[prost(message, optional, tag = "28")]
+    pub task: Option<TaskPolicy>,
+    /// The task that must succeed before any instance gets a new template; empty for none.
+    #[prost(string, tag = "29")]
+    pub before_update: String,
 }
 
 /// How an agent starts an instance.
@@ -159,6 +167,11 @@ pub struct Launch {
     /// The recipe that the program and its files come from.
     #[prost(message, optional, tag = "20")]
     pub origin: Option<RecipeOrigin>,
+    #[prost(message, optional, tag = "21")]
+    pub container: Option<ContainerOptions>,
+    /// Set by the node that proposes the spec.
+    #[prost(message, optional, tag = "22")]
+    pub resolved_image: Option<ResolvedImage>,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in
@@ -414,6 +427,12 @@ pub struct Traffic {
     /// In `EndpointsChange.traffic`, the component that receives HTTP requests. Output only.
     #[prost(string, tag = "11")]
     pub component: String,
+    /// The names by which a load balancer for all services finds this one.
+    #[prost(string, repeated, tag = "12")]
+    pub host_names: Vec<String>,
+    /// The secret with the certificate for those names; empty for none.
+    #[prost(string, tag = "13")]
+    pub certificate: String,
 }
 
 /// See [`Traffic::balance`].

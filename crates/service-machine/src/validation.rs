@@ -4,6 +4,7 @@
 //! `apply` validates the spec too, so the rules must be the same on every replica. The messages about a spec are
 //! never stored.
 
+mod application;
 mod artifacts;
 mod policy;
 mod sites;
@@ -35,6 +36,7 @@ impl Spec {
             self.validate_components(&mut errors)
         }
         self.validate_top_level(&mut errors);
+        self.validate_task(&mut errors);
         self.validate_sites(&mut errors);
         self.validate_policies(&mut errors);
         if let Some(entities) = &self.entities {
@@ -102,6 +104,8 @@ impl Spec {
         let mode = Mode::try_from(self.update.mode);
         errors.require(mode.is_ok(), "update.mode", "must be rolling or blue-green");
         validate_traffic(&self.traffic, &self.launch, errors);
+        self.validate_container(errors);
+        self.validate_host_names(errors);
         self.validate_options(errors);
         self.validate_placement(errors);
     }

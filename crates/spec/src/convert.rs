@@ -89,6 +89,8 @@ impl File {
             }),
             data_version: self.data_version.unwrap_or_default(),
             drill: None,
+            task: self.task.map(Into::into),
+            before_update: self.before_update.unwrap_or_default(),
             sites: sites.into_iter().map(Site::into_api).collect(),
             plan,
             guard: self.guard.map(Guard::into_service_policy).transpose()?,
@@ -102,6 +104,8 @@ impl File {
         let components = spec.components.into_iter().map(File::from_component);
         let service = File {
             external: some(spec.external),
+            task: spec.task.map(Into::into),
+            before_update: some(spec.before_update),
             downtime: some(Window::from_api(&spec.downtime)),
             backup: spec.backup.map(Into::into),
             restore_from: some(spec.restore_from),
@@ -347,6 +351,13 @@ fn traffic(traffic: Traffic, listeners: Vec<v1::Listener>) -> v1::Traffic {
         affinity: traffic.affinity.unwrap_or_default(),
         port: traffic.port.unwrap_or_default(),
         listen: traffic.listen.unwrap_or_default(),
+        host_names: traffic
+            .host_names
+            .iter()
+            .flatten()
+            .map(|name| name.to_ascii_lowercase())
+            .collect(),
+        certificate: traffic.certificate.unwrap_or_default(),
         drain_ms: traffic.drain.map(|time| time.0),
         held: traffic.queue_size.unwrap_or_default(),
         held_ms: ms(traffic.queue_timeout),
@@ -366,6 +377,8 @@ impl Traffic {
             balance: traffic.balance(),
             port: some(traffic.port),
             listen: some(traffic.listen),
+            host_names: some(traffic.host_names),
+            certificate: some(traffic.certificate),
             affinity: some(traffic.affinity),
             drain: traffic.drain_ms.map(Millis),
             queue_size: some(traffic.held),

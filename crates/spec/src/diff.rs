@@ -91,8 +91,28 @@ fn fields(file: &File, spec: &v1::Spec) -> BTreeMap<String, Value> {
     for (component, spec) in crate::parts(spec) {
         let secrets = spec.launch.iter().flat_map(|launch| &launch.secrets);
         for secret in secrets.filter(|secret| secret.version != 0) {
-            let field = crate::check::path(component, &format!("secrets.{}.version", secret.variable));
+            let name = if secret.registry {
+                "container.registry_secret.version".to_owned()
+            } else {
+                format!("secrets.{}.version", secret.variable)
+            };
+            let field = crate::check::path(component, &name);
             fields.insert(field, secret.version.into());
+        }
+        let launch = spec.launch.as_ref();
+        let resolved = launch.and_then(|launch| launch.resolved_image.as_ref());
+        if let Some(resolved) = resolved.filter(|resolved| !resolved.digest.is_empty()) {
+            fields.insert(
+                crate::check::path(component, "image_digest"),
+                resolved.digest.as_str().into(),
+            );
+        }
+        // This table may have no fields either.
+        if launch.is_some_and(|launch| launch.container == Some(v1::ContainerOptions::default())) {
+            fields.insert(
+                crate::check::path(component, "container"),
+                Value::Object(serde_json::Map::new()),
+            );
         }
     }
     fields

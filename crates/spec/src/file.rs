@@ -1,6 +1,7 @@
 //! The schema of a service file. `every-field.toml`, `components.toml`, `sites.toml` and `entities.toml` in
 //! `examples/services` document each field. Omitted fields take the cluster's defaults.
 
+mod application;
 mod artifact;
 mod entities;
 mod forms;
@@ -8,6 +9,7 @@ mod policy;
 mod secret;
 mod stateful;
 
+pub use application::{Container, Task};
 pub use artifact::Artifact;
 pub use entities::Entities;
 pub use forms::Ordered;
@@ -57,6 +59,7 @@ pub struct File {
     pub external: Option<bool>,
     pub restore_from: Option<String>,
     pub restore_to: Option<RestoreTime>,
+    pub before_update: Option<String>,
     pub origin: Option<Origin>,
     #[serde(deserialize_with = "non_zero")]
     pub shards: Option<u32>,
@@ -88,7 +91,11 @@ pub struct File {
     pub resources: Option<Resources>,
     pub limits: Option<Resources>,
     pub devices: Option<BTreeMap<String, u32>>,
+    #[serde(deserialize_with = "feature")]
+    pub container: Option<Container>,
     pub kubernetes: Option<Kubernetes>,
+    #[serde(deserialize_with = "feature")]
+    pub task: Option<Task>,
     pub readiness: Option<Readiness>,
     #[serde(deserialize_with = "feature")]
     pub volume: Option<Volume>,
@@ -301,6 +308,8 @@ pub enum Mode {
 pub struct Traffic {
     pub port: Option<String>,
     pub listen: Option<Vec<String>>,
+    pub host_names: Option<Vec<String>>,
+    pub certificate: Option<String>,
     #[serde(with = "Balance")]
     pub balance: v1::Balance,
     pub affinity: Option<String>,

@@ -167,7 +167,9 @@ fn validate(document: &Document) -> Result<Definition, Vec<FieldError>> {
     }
     let definition = document.file().and_then(definition);
     let definition = definition.map_err(|error| vec![document.locate(error)])?;
-    let errors = to_machine(&definition.spec).validate().into_iter();
+    let spec = to_machine(&definition.spec);
+    let schedule = spec.task.as_ref().and_then(|task| task.schedule().err());
+    let errors = spec.validate().into_iter().chain(schedule);
     let errors: Vec<FieldError> = errors
         .map(|error| {
             let field = convert::wave_path(&error.field, &definition.spec).unwrap_or(error.field);

@@ -69,12 +69,15 @@ fn reference_examples_have_every_field() {
     omitted.dedup();
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
-    // refuses `max_backlog` and `request_retention`, and one below 15 `data_version`, `drill_every` and
-    // `position_survives_restart`, so they are in comments too. The others are deprecated.
+    // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
+    // `data_version`, `drill_every`, `position_survives_restart` and `task`, so they are in comments too. The others are deprecated.
     assert_eq!(
         omitted,
         [
             "artifacts",
+            "before_update",
+            "certificate",
+            "container",
             "data_version",
             "drill_every",
             "exec",
@@ -85,6 +88,7 @@ fn reference_examples_have_every_field() {
             "position_survives_restart",
             "request_retention",
             "spread_by",
+            "task",
             "tcp"
         ]
     );

@@ -261,7 +261,7 @@ fn system_roots() -> Arc<RootCertStore> {
     roots.clone()
 }
 
-fn identity(
+pub(crate) fn identity(
     chain: Vec<CertificateDer<'static>>,
     cert_path: &Path,
     key: &[u8],

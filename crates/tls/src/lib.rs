@@ -6,6 +6,7 @@
 
 mod certificate;
 mod files;
+mod identity;
 mod rejection;
 mod revocation;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 pub use self::certificate::{CONTROLLERS, Certificate};
 pub use self::files::certificates_only;
 use self::files::{Check, Loaded, Reloader};
+pub use self::identity::{Identity, SniAcceptor};
 use self::rejection::{explain, linger};
 pub use self::rejection::{refuse_plaintext, rejection};
 pub use self::revocation::{Revocations, serial_number};

@@ -186,6 +186,9 @@ pub const CONTINUOUS_TERMS_SINCE: ClusterVersion = ClusterVersion(15);
 /// that stay trusted across a planned restart.
 pub const DATABASE_OPERATIONS_SINCE: ClusterVersion = ClusterVersion(15);
 
+/// The first version with tasks, options and digests of containers, and claims of host names and listen addresses.
+pub const APPLICATIONS_SINCE: ClusterVersion = ClusterVersion(15);
+
 #[cfg(test)]
 mod tests {
     use super::*;

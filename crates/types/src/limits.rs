@@ -320,6 +320,18 @@ pub const SERVICE_PLANS: usize = 16;
 pub const SERVICE_OPERATIONS: usize = 32;
 /// Maximum number of unfinished operations per service.
 pub const SERVICE_OPERATIONS_OPEN: usize = 64;
+/// Maximum number of attempts of a task's run.
+pub const TASK_ATTEMPTS: u32 = 100;
+/// Number of a task's latest attempts whose logs are kept.
+pub const TASK_LOGS: usize = 10;
+/// Maximum number of host mounts of a container.
+pub const CONTAINER_MOUNTS: usize = 32;
+/// Maximum number of a service's host names, and of the services that a container finds by name.
+pub const HOST_NAMES: usize = 64;
+/// Maximum number of patterns for the host names of a namespace.
+pub const ALLOWED_HOST_NAMES: usize = 256;
+/// Number of a service's listen addresses for which conflicts with other services are reported.
+pub const CLAIMED_ADDRESSES: usize = 64;
 /// Maximum number of queued or running jobs per service.
 pub const JOBS_OPEN: u32 = 1000;
 /// Number of finished jobs retained per service.

@@ -189,6 +189,8 @@ enum Part {
     Endpoints,
     /// Requests through the load balancer, and through nginx.
     Balancer,
+    /// The load balancer for all services, with one and with a thousand.
+    AllServices,
     /// Failover and throughput of Redis and PostgreSQL, compared with Sentinel, Patroni and HAProxy. Needs root.
     Stateful,
     /// Failovers beside other users, online changes, PgBouncer, a major upgrade and a long archive; needs root.
@@ -305,6 +307,7 @@ impl Part {
             Part::Scaling => measure::scaling::run(options).await,
             Part::Services => measure::services::run(options).await,
             Part::Endpoints => measure::services::endpoints::run(options).await,
+            Part::AllServices => measure::services::all_services::run(options).await,
             Part::Balancer => measure::services::balancer::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Databases => measure::stateful::run_databases(options).await,

@@ -103,6 +103,9 @@ CASES = {
         ('holdfast_service_archive_pending_files{name="default/db"}', "3", "3"),
         ('holdfast_service_last_archived_age_seconds{name="default/db"}', "+60", "10"),
     ],
+    "TaskFailed": [('holdfast_task_failed{name="default/report"}', "1", "0")],
+    "TaskBlocked": [('holdfast_task_blocked{name="default/report"}', "1", "0")],
+    "DriverDown": [("holdfast_hosts_with_failing_driver", "1", "0")],
     "DrillFailed": [('holdfast_service_drill_failed{name="default/db"}', "1", "0")],
     "DrillOverdue": [
         ('holdfast_service_last_drill_age_seconds{name="default/db"}', "8000", "4000"),

@@ -261,7 +261,15 @@ fn pick_faults(seed: u64, names: &[&str]) -> Vec<String> {
 
 /// Workloads that are each selected by their own random stream. Add new workloads here, so that regression
 /// seeds keep their other choices.
-const INDEPENDENT_WORKLOADS: &[&str] = &["entities", "groups", "services", "sites", "snapshots", "unique"];
+const INDEPENDENT_WORKLOADS: &[&str] = &[
+    "entities",
+    "groups",
+    "services",
+    "sites",
+    "snapshots",
+    "tasks",
+    "unique",
+];
 
 /// Picks one to three workloads, and occasionally all. Many lightly loaded seeds find more bugs than a few
 /// heavily loaded ones. Those that run only on request are left out.

@@ -34,6 +34,7 @@ pub mod set;
 pub mod sites;
 pub mod snapshots;
 pub mod space;
+pub mod tasks;
 pub mod unique;
 pub mod watch;
 
@@ -176,6 +177,7 @@ workloads! {
     set::Set,
     sites::Sites,
     snapshots::Snapshots,
+    tasks::Tasks,
     unique::Unique,
     watch::Watches,
 }

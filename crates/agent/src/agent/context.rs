@@ -12,7 +12,8 @@ use super::restarts::elects_itself;
 use super::sandboxes::Sandboxes;
 use super::secrets::Secrets;
 use super::state::InstanceView;
-use crate::command_runner::InstanceCommands;
+use crate::command_runner::{CommandRunner, InstanceCommands};
+use crate::docker::RunningContainer;
 use crate::environment::environment;
 use crate::group::GroupInput;
 use crate::group::topology::Topology;
@@ -34,6 +35,8 @@ pub struct InstanceContext {
     pub inner_paths: InstancePaths,
     /// Where commands run, unless that is the agent's host.
     pub sandbox: Option<Arc<Sandbox>>,
+    /// The same for a container with `Launch.container`, once it has been launched.
+    pub container: Option<Arc<RunningContainer>>,
     pub environment: Environment,
     /// Working directory.
     pub directory: String,
@@ -51,13 +54,19 @@ impl InstanceContext {
         dir.map_or(Ok(()), |dir| self.secrets.values.write_files(dir, &self.user))
     }
 
+    /// Returns what runs commands, unless they run on the agent's host.
+    pub fn inner_runner(&self) -> Option<Arc<dyn CommandRunner>> {
+        match (&self.sandbox, &self.container) {
+            (Some(sandbox), _) => Some(sandbox.clone()),
+            (None, Some(container)) => Some(container.clone()),
+            (None, None) => None,
+        }
+    }
+
     /// Prepares to run commands with `tag`, whose output goes to the instance's log.
     pub fn commands(&self, host: &LocalHost, tag: u64) -> InstanceCommands {
         InstanceCommands {
-            runner: match &self.sandbox {
-                Some(sandbox) => sandbox.clone(),
-                None => host.runner.clone(),
-            },
+            runner: self.inner_runner().unwrap_or_else(|| host.runner.clone()),
             directory: self.directory.clone(),
             user: self.user.clone(),
             tag,
@@ -151,7 +160,15 @@ impl<'a> ContextBuilder<'a> {
         } else {
             launch.user
         };
+        let docker = self
+            .host
+            .docker
+            .as_ref()
+            .filter(|_| is_container && launch.container.is_some());
         InstanceContext {
+            container: docker
+                .and_then(|docker| docker.container(instance.driver_start()))
+                .map(Arc::new),
             name: format!("{}/{}/{id}", service.namespace, service.name),
             address: host.address,
             directory: if launch.directory.is_empty() || is_container {

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
 use proto::driver::{Call, Draining, ListRequest, ListResponse, Start};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::{Request, Status};
+use types::limits::SERVICE_TEXT_BYTES;
 
 use super::InstanceKey;
 use super::events::{Event, Jobs, LOG_TARGET};
+use crate::access::InstanceAccess;
 use crate::drivers::{Backends, Drivers};
 use crate::sandbox::SandboxDriver;
 use crate::start::StartId;
@@ -22,6 +24,9 @@ pub struct DriverSet {
     sandboxed: BTreeSet<String>,
     /// For each driver whose first poll has finished, its `supports_options` once a poll has succeeded.
     options: BTreeMap<String, Option<bool>>,
+    access: BTreeMap<String, Arc<dyn InstanceAccess>>,
+    /// Why a driver cannot reach its engine.
+    errors: watch::Sender<BTreeMap<String, String>>,
     /// Drivers with a poll in flight.
     polling: BTreeSet<String>,
     /// Fencing token for drivers, incremented at each agent startup. Drivers reject calls with a lower epoch.
@@ -36,6 +41,8 @@ impl DriverSet {
             extensions: backends.extensions,
             sandboxed: backends.sandboxed,
             options: BTreeMap::new(),
+            access: backends.access,
+            errors: watch::Sender::default(),
             polling: BTreeSet::new(),
             epoch,
             exited: backends.exited,
@@ -48,6 +55,20 @@ impl DriverSet {
 
     pub fn get(&self, name: &str) -> Option<Arc<dyn Driver>> {
         self.drivers.get(name).cloned()
+    }
+
+    pub fn access(&self, name: &str) -> Option<Arc<dyn InstanceAccess>> {
+        self.access.get(name).cloned()
+    }
+
+    /// Returns why a driver cannot reach its engine.
+    pub fn error(&self, name: &str) -> Option<String> {
+        self.errors.borrow().get(name).cloned()
+    }
+
+    /// Follows [`DriverSet::error`] for all drivers.
+    pub fn errors(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.errors.subscribe()
     }
 
     /// Returns whether a driver is known to have sandboxes.
@@ -139,6 +160,11 @@ impl DriverSet {
         match listed {
             Ok(listed) => {
                 *supports_options = Some(listed.supports_options);
+                let error = &listed.error[..listed.error.floor_char_boundary(SERVICE_TEXT_BYTES)];
+                self.errors.send_modify(|errors| {
+                    errors.remove(driver);
+                    errors.extend((!error.is_empty()).then(|| (driver.to_owned(), error.to_owned())));
+                });
                 if listed.has_sandboxes && self.extensions.contains_key(driver) {
                     self.sandboxed.insert(driver.to_owned());
                 }

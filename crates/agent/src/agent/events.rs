@@ -2,7 +2,7 @@
 
 use proto::driver::ListResponse;
 use proto::v1::to_host::What;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -11,6 +11,7 @@ use super::secrets::FetchError;
 use super::volumes::{Measurement, Target};
 use crate::disk::PrepareError;
 use crate::group::GroupStatus;
+use crate::links::{RunningInstance, Selection};
 use crate::probe::Readiness;
 use crate::secrets::SecretValues;
 use crate::start::StartId;
@@ -69,6 +70,11 @@ pub enum Event {
         space: u32,
         measurements: Vec<Measurement>,
     },
+    /// A controller's query needs running instances.
+    FindRunning {
+        selection: Selection,
+        found: oneshot::Sender<Vec<RunningInstance>>,
+    },
 }
 
 /// Passes events to the event loop.
@@ -80,6 +86,19 @@ impl EventSender {
     pub fn channel(capacity: usize) -> (EventSender, mpsc::Receiver<Event>) {
         let (sender, receiver) = mpsc::channel(capacity);
         (EventSender(sender), receiver)
+    }
+
+    /// Asks the event loop for running instances.
+    pub fn find_running(
+        &self,
+        selection: Selection,
+    ) -> impl Future<Output = Vec<RunningInstance>> + Send + use<> {
+        let (found, result) = oneshot::channel();
+        let sent = self.send(Event::FindRunning { selection, found });
+        async move {
+            sent.await;
+            result.await.unwrap_or_default()
+        }
     }
 
     /// Queues an event, and waits while the queue is full.

@@ -8,6 +8,7 @@ use super::InstanceKey;
 use crate::backup::Transfer;
 use crate::command_runner::CommandRunner;
 use crate::config::Config;
+use crate::docker::DockerDriver;
 use crate::environment::HostEnvironment;
 use crate::exec::marker::{self, ProcessMarker};
 use crate::monitor::Monitor;
@@ -28,6 +29,7 @@ pub struct LocalHost {
     pub monitor: Monitor,
     /// Runs commands on the agent's machine.
     pub runner: Arc<dyn CommandRunner>,
+    pub docker: Option<Arc<DockerDriver>>,
     pub transfer: Transfer,
 }
 

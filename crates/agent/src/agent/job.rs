@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use proto::driver::driver_server::Driver;
-use proto::driver::{LaunchRequest, Process, StopRequest};
-use proto::v1::ArchiveFile;
+use proto::driver::{Container, LaunchRequest, Mount, Process, StopRequest};
+use proto::v1::{ArchiveFile, Launch};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response};
 use types::limits::HOST_LAUNCHES;
@@ -35,6 +35,9 @@ use crate::step::{ObservedState, Step};
 
 /// Grace period for stopping an instance that has no assignment.
 const STOP_GRACE_MS: u64 = 10_000;
+
+/// The name under which a container reaches its host's load balancer.
+const LOAD_BALANCER_NAME: &str = "lb.holdfast";
 
 /// An in-flight step.
 pub type Job = Pin<Box<dyn Future<Output = Result<ObservedState, String>> + Send>>;
@@ -229,7 +232,16 @@ fn launch_request(
     let values = (!secret_files.is_empty()).then(|| text(&secrets_dir.join(secrets::VALUES)));
     // A template's directory can have links into those of earlier templates.
     let templates = paths.shared.parent().filter(|_| paths.shared != paths.cache);
+    let container = container_options(&launch, instance, context);
     LaunchRequest {
+        namespace: instance.service.namespace.clone(),
+        service: instance.service.name.clone(),
+        is_task: instance
+            .record
+            .assignment
+            .as_ref()
+            .is_some_and(|order| order.run != 0),
+        container,
         call,
         start,
         command: expand_command(&launch.command, &context.environment),
@@ -259,10 +271,51 @@ fn launch_request(
     }
 }
 
+fn container_options(
+    launch: &Launch,
+    instance: InstanceView<'_>,
+    context: &InstanceContext,
+) -> Option<Container> {
+    let registry_credentials = context.secrets.values.registry_credentials();
+    let Some(options) = launch.container.clone() else {
+        return (!registry_credentials.is_empty()).then(|| Container {
+            registry_credentials,
+            ..Container::default()
+        });
+    };
+    let mounts = options.mounts.into_iter().map(|mount| Mount {
+        host: mount.host,
+        path: mount.path,
+        writable: mount.writable,
+    });
+    let namespace = &instance.service.namespace;
+    let names = options
+        .services
+        .into_iter()
+        .flat_map(|name| [format!("{name}.{namespace}.holdfast"), name]);
+    Some(Container {
+        entrypoint: expand_command(&options.entrypoint, &context.environment),
+        shared_memory_bytes: options.shared_memory_bytes,
+        mounts: mounts.collect(),
+        host_network: options.host_network,
+        host_aliases: names.chain([LOAD_BALANCER_NAME.to_owned()]).collect(),
+        registry_credentials,
+        exchange: context
+            .group
+            .as_ref()
+            .map(|_| context.paths.exchange().to_string_lossy().into_owned())
+            .unwrap_or_default(),
+    })
+}
+
 /// Like [`prepare_files`] for an instance that runs on this host, whose start a full disk ends.
 fn prepare_host(context: &InstanceContext, driver: &str) -> io::Result<Result<(), PrepareError>> {
     if let Err(error) = disk::require_space(&context.paths.data(), 0) {
         return Ok(Err(error));
+    }
+    if driver == "docker" && context.group.is_some() {
+        fs::create_dir_all(context.paths.exchange())?;
+        crate::privacy::set_mode(&context.paths.exchange(), 0o711)?;
     }
     let prepared = prepare_files(context);
     if let Err(error) = crate::privacy::protect_home(&context.paths.home, driver) {

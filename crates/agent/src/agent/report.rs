@@ -102,6 +102,9 @@ impl ReportBuilder<'_> {
             if !instance.is_active() {
                 continue;
             }
+            if let Some(error) = self.state.drivers.error(&instance.record.driver) {
+                report.driver_error = error;
+            }
             // An unassigned instance has no launch spec to say which of its ports are fixed.
             let is_fixed = |number: &u32| match instance.record.launch() {
                 Some(launch) => launch.ports.iter().any(|port| port.port == *number),

@@ -92,6 +92,7 @@ impl Secrets {
                 instance: key.1,
                 version: order.version,
                 host: self.host.config.name.clone(),
+                prefetch: false,
             };
             let references = record.secrets().to_vec();
             let store = self.store.clone();

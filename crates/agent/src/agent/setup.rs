@@ -28,6 +28,7 @@ use super::state::{HostState, InstanceView};
 use crate::artifact::{self, Artifacts};
 use crate::cancel::{CancelGuard, Cancellation};
 use crate::disk::PrepareError;
+use crate::secrets::SecretStore;
 use crate::service::Instance;
 use crate::task::ScopedTask;
 use crate::template::{self, Record, Records, State};
@@ -43,6 +44,7 @@ pub struct Setups {
     host: Arc<LocalHost>,
     events: EventSender,
     artifacts: Artifacts,
+    secrets: SecretStore,
     records: BTreeMap<u32, Records>,
     jobs: BTreeMap<u32, Job>,
     /// The latest download ahead of an update, with its result.
@@ -64,8 +66,14 @@ struct Job {
 }
 
 impl Setups {
-    pub fn new(host: Arc<LocalHost>, records: BTreeMap<u32, Records>, events: EventSender) -> Setups {
+    pub fn new(
+        host: Arc<LocalHost>,
+        records: BTreeMap<u32, Records>,
+        secrets: SecretStore,
+        events: EventSender,
+    ) -> Setups {
         Setups {
+            secrets,
             artifacts: Artifacts::new(host.config.download_stall_timeout, host.env.blocking),
             host,
             events,
@@ -189,7 +197,8 @@ impl Setups {
         let launch = instance.record.launch().cloned().unwrap_or_default();
         let store = self.host.store.templates(space);
         let name = format!("{:016x}", self.host.env.rng.next_u64());
-        let context = contexts.build(instance, Some(store.directory(&name)));
+        let mut context = contexts.build(instance, Some(store.directory(&name)));
+        context.container = None;
         let commands = context.commands(&self.host, self.host.setup_tag(space));
         let records = self.records.entry(space).or_default();
         let mut earlier: Vec<String> = records.keys().cloned().collect();

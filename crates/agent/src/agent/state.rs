@@ -140,6 +140,15 @@ impl<'a> InstanceView<'a> {
         StartId(self.record.start)
     }
 
+    /// Returns the assigned start as drivers name it.
+    pub fn driver_start(self) -> Start {
+        Start {
+            space: self.key.0,
+            instance: self.key.1,
+            number: self.record.start,
+        }
+    }
+
     /// Returns the id of the latest start's directory.
     pub fn directory(self) -> u64 {
         self.record.directory(self.key.1)

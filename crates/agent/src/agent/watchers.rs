@@ -13,6 +13,7 @@ use super::host::LocalHost;
 use super::secrets::Secrets;
 use super::state::InstanceView;
 use crate::command_runner::{InstanceCommands, ProcessRunner};
+use crate::docker::RunningContainer;
 use crate::exec::marker::{self, ProcessMarker};
 use crate::group::hooks::HookRunner;
 use crate::group::supervisor::supervise;
@@ -170,7 +171,10 @@ impl Watchers {
         let key = instance.key;
         let start = instance.start();
         let launch = instance.record.launch()?;
-        let probe = launch.probe.clone()?;
+        let image = self.image_to_check(instance);
+        if launch.probe.is_none() && image.is_none() {
+            return None;
+        }
         let mark = ProcessMarker {
             space: key.0,
             instance: key.1,
@@ -180,10 +184,9 @@ impl Watchers {
             name: context.name.clone(),
             tag: mark.probe_tag(&marker::owner(self.host.uid)),
             address: context.address.clone(),
-            runner: match &context.sandbox {
-                Some(sandbox) => sandbox.clone(),
-                None => Arc::new(ProcessRunner(self.host.env.clone())),
-            },
+            runner: context
+                .inner_runner()
+                .unwrap_or_else(|| Arc::new(ProcessRunner(self.host.env.clone()))),
             ports: instance.record.ports.clone(),
             default_port: launch
                 .ports
@@ -198,15 +201,39 @@ impl Watchers {
         let events = self.events.clone();
         let report = move |ready| events.send(Event::ReadinessChanged { key, start, ready });
         let failures = self.host.monitor.probe_failures.clone();
-        let probe = probe::watch(
-            self.host.env.clone(),
-            probe,
-            target,
-            just_started,
-            failures,
-            report,
-        );
-        Some(ScopedTask::spawn(probe))
+        let env = self.host.env.clone();
+        Some(match image {
+            Some(container) => ScopedTask::spawn(probe::watch_image(
+                env,
+                container,
+                target,
+                just_started,
+                failures,
+                report,
+            )),
+            None => ScopedTask::spawn(probe::watch(
+                env,
+                launch.probe.clone()?,
+                target,
+                just_started,
+                failures,
+                report,
+            )),
+        })
+    }
+
+    /// Returns an instance's container if its image's `HEALTHCHECK` decides on readiness.
+    fn image_to_check(&self, instance: InstanceView<'_>) -> Option<RunningContainer> {
+        let order = instance.record.assignment.as_ref()?;
+        let launch = order.launch.as_ref()?;
+        let has_roles = order.group.as_ref().is_some_and(|group| group.roles.is_some());
+        let applies =
+            launch.resolved_image.is_some() && launch.probe.is_none() && !has_roles && order.run == 0;
+        self.host
+            .docker
+            .as_ref()
+            .filter(|_| applies)?
+            .container(instance.driver_start())
     }
 
     /// Starts an instance's supervisor, if it is in a group.
@@ -234,6 +261,7 @@ impl Watchers {
             },
             name: context.name,
             paths: context.paths,
+            is_in_container: context.container.is_some(),
             sandbox: context.sandbox,
             transfer: self.host.transfer.clone(),
             blocking: self.host.env.blocking,

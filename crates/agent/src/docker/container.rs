@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use bollard::models::{
     ContainerCreateBody, DeviceRequest, HostConfig, HostConfigLogConfig, Mount, MountType, PortBinding,
 };
 use proto::driver::LaunchRequest;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::exec::LogRotation;
 use crate::exec::record::StartRecord;
@@ -17,6 +19,8 @@ use crate::variables::Environment;
 
 /// The container label that identifies the agent and the instance.
 pub const LABEL: &str = "io.holdfast.instance";
+/// The label with the instance's data directory.
+pub const DATA_LABEL: &str = "io.holdfast.data";
 /// Minimum size of each of the two files in which the engine keeps output until the agent has copied it.
 const MIN_ENGINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
@@ -29,12 +33,52 @@ pub struct HostSettings {
     /// The variables that processes inherit from the agent. They describe the host, so containers do not.
     pub inherited: Environment,
     pub logs: LogRotation,
+    /// See `Config::allowed_mounts`.
+    pub allowed_mounts: Vec<PathBuf>,
 }
 
 impl HostSettings {
     /// Returns the name of a start's container.
     pub fn name(&self, record: &StartRecord) -> String {
-        format!("holdfast-{}-{}", self.owner, record.marker())
+        if record.container_name.is_empty() {
+            format!("holdfast-{}-{}", self.owner, record.marker())
+        } else {
+            record.container_name.clone()
+        }
+    }
+
+    /// Chooses a name that tells a person the service, and that is unique among all agents and starts.
+    pub fn new_name(&self, request: &LaunchRequest, record: &StartRecord) -> String {
+        let unique = xxh3_64(record.marker().text(&self.owner).as_bytes()) >> 16;
+        let name = format!(
+            "holdfast-{}-{}-{}-{unique:012x}",
+            request.namespace, request.service, record.instance
+        );
+        name.replace(|c: char| !c.is_ascii_alphanumeric() && !"_.-".contains(c), "_")
+    }
+
+    /// Resolves the links in a path that a container asks for, and fails unless the result is allowed.
+    pub fn allowed_mount(&self, path: &str) -> Result<String, String> {
+        let refused = || format!("cannot mount {path}: this host's agent has no --allow-mount for it");
+        let allowed: Vec<PathBuf> = self
+            .allowed_mounts
+            .iter()
+            .flat_map(|root| root.canonicalize())
+            .collect();
+        match Path::new(path).canonicalize() {
+            Ok(real) if allowed.iter().any(|root| real.starts_with(root)) => {
+                Ok(real.to_string_lossy().into_owned())
+            }
+            Err(error)
+                if self
+                    .allowed_mounts
+                    .iter()
+                    .any(|root| Path::new(path).starts_with(root)) =>
+            {
+                Err(format!("cannot mount {path}: {error}"))
+            }
+            _ => Err(refused()),
+        }
     }
 
     /// Returns the value of [`LABEL`] on all containers of an instance.
@@ -58,22 +102,42 @@ impl Container {
         host: &HostSettings,
     ) -> Result<Container, String> {
         check_settings(&request.settings, |name| request.ports.contains_key(name))?;
+        let options = request.container.clone().unwrap_or_default();
         let ports = request.ports.iter().map(|(name, port)| {
-            let fixed = request.settings.get(&format!("port.{name}"));
+            let fixed = request
+                .settings
+                .get(&format!("port.{name}"))
+                .filter(|_| !options.host_network);
             (*port, fixed.and_then(|fixed| fixed.parse().ok()).unwrap_or(*port))
         });
         let ports: BTreeMap<u32, u32> = ports.collect();
-        let variables = environment(request, &ports, host).into_iter();
+        let variables = environment(
+            &request.environment,
+            &request.ports,
+            &ports,
+            request.settings.get("data"),
+            host,
+        )
+        .into_iter();
+        let labels = [
+            (LABEL, host.label(record)),
+            (DATA_LABEL, request.data.clone()),
+            ("io.holdfast.namespace", request.namespace.clone()),
+            ("io.holdfast.service", request.service.clone()),
+        ];
+        let mut host_config = host_config(request, &ports, host);
+        apply_options(&mut host_config, &options, host)?;
         let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
         let body = ContainerCreateBody {
             image: request.settings.get("image").cloned(),
             cmd: (!request.command.is_empty()).then(|| request.command.clone()),
+            entrypoint: (!options.entrypoint.is_empty()).then_some(options.entrypoint),
             env: Some(variables.map(|(name, value)| format!("{name}={value}")).collect()),
             user: non_empty(&request.user),
             stop_signal: non_empty(&request.stop_signal),
             exposed_ports: Some(ports.values().map(|port| format!("{port}/tcp")).collect()),
-            labels: Some(HashMap::from([(LABEL.to_owned(), host.label(record))])),
-            host_config: Some(host_config(request, &ports, host)),
+            labels: Some(labels.map(|(name, value)| (name.to_owned(), value)).into()),
+            host_config: Some(host_config),
             ..ContainerCreateBody::default()
         };
         Ok(Container { body, ports })
@@ -120,11 +184,17 @@ pub fn check_settings(
     Ok(image)
 }
 
-/// Returns the environment as it must look from inside.
-fn environment(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostSettings) -> Environment {
-    let mut variables = request.environment.clone();
+/// Returns an environment as it must look from inside. `named` has the host's ports, and `ports` the container's for each.
+pub fn environment(
+    outside: &Environment,
+    named: &BTreeMap<String, u32>,
+    ports: &BTreeMap<u32, u32>,
+    data: Option<&String>,
+    host: &HostSettings,
+) -> Environment {
+    let mut variables = outside.clone();
     variables.retain(|name, value| host.inherited.get(name) != Some(value));
-    let port_variables = request.ports.keys();
+    let port_variables = named.keys();
     let port_variables = port_variables.map(|name| format!("PORT_{}", name.to_uppercase().replace('-', "_")));
     for name in port_variables.chain(["PORT".to_owned()]) {
         if let Some(inside) = variables
@@ -134,10 +204,10 @@ fn environment(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostS
             variables.insert(name, inside.to_string());
         }
     }
-    if let Some(data) = request.settings.get("data") {
+    if let Some(data) = data {
         variables.insert("HOLDFAST_DATA".to_owned(), data.clone());
     }
-    if let Some(gpus) = gpus(request) {
+    if let Some(gpus) = gpus(outside) {
         // A container sees only its own GPUs, numbered from 0.
         let inside: Vec<String> = (0..gpus.len()).map(|index| index.to_string()).collect();
         variables.insert("CUDA_VISIBLE_DEVICES".to_owned(), inside.join(","));
@@ -145,10 +215,59 @@ fn environment(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostS
     variables
 }
 
-fn gpus(request: &LaunchRequest) -> Option<Vec<String>> {
-    let list = request.environment.get("HOLDFAST_DEVICES_GPU");
+fn gpus(environment: &Environment) -> Option<Vec<String>> {
+    let list = environment.get("HOLDFAST_DEVICES_GPU");
     list.filter(|list| !list.is_empty())
         .map(|list| list.split(',').map(str::to_owned).collect())
+}
+
+fn mount(source: &str, target: &str, read_only: bool) -> Mount {
+    Mount {
+        typ: Some(MountType::BIND),
+        source: Some(source.to_owned()),
+        target: Some(target.to_owned()),
+        read_only: Some(read_only),
+        ..Mount::default()
+    }
+}
+
+/// Adds what the service's `[container]` asks for.
+fn apply_options(
+    config: &mut HostConfig,
+    options: &proto::driver::Container,
+    host: &HostSettings,
+) -> Result<(), String> {
+    let mounts = config.mounts.get_or_insert_default();
+    for asked in &options.mounts {
+        mounts.push(mount(
+            &host.allowed_mount(&asked.host)?,
+            &asked.path,
+            !asked.writable,
+        ));
+    }
+    if !options.exchange.is_empty() {
+        mounts.push(mount(&options.exchange, &options.exchange, false));
+    }
+    config.shm_size = i64::try_from(options.shared_memory_bytes)
+        .ok()
+        .filter(|bytes| *bytes > 0);
+    let gateway = if options.host_network {
+        "127.0.0.1"
+    } else {
+        "host-gateway"
+    };
+    config.extra_hosts = Some(
+        options
+            .host_aliases
+            .iter()
+            .map(|name| format!("{name}:{gateway}"))
+            .collect(),
+    );
+    if options.host_network {
+        config.network_mode = Some("host".to_owned());
+        config.port_bindings = None;
+    }
+    Ok(())
 }
 
 fn host_config(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostSettings) -> HostConfig {
@@ -165,19 +284,12 @@ fn host_config(request: &LaunchRequest, ports: &BTreeMap<u32, u32>, host: &HostS
                 host_port: Some(outside.to_string()),
             });
     }
-    let mount = |source: &String, target: &String, read_only| Mount {
-        typ: Some(MountType::BIND),
-        source: Some(source.clone()),
-        target: Some(target.clone()),
-        read_only: Some(read_only),
-        ..Mount::default()
-    };
     let data = request.settings.get("data").filter(|path| **path != request.data);
     let data = [&request.data]
         .into_iter()
         .chain(data)
         .map(|target| mount(&request.data, target, false));
-    let gpus = gpus(request).map(|ids| DeviceRequest {
+    let gpus = gpus(&request.environment).map(|ids| DeviceRequest {
         device_ids: Some(ids),
         capabilities: Some(vec![vec!["gpu".to_owned()]]),
         ..DeviceRequest::default()
@@ -252,6 +364,7 @@ mod tests {
             address: "10.0.0.5".to_owned(),
             inherited: map(&[("HOME", "/root"), ("PATH", "/bin")]),
             logs: LogRotation { bytes: 1, kept: 1 },
+            allowed_mounts: Vec::new(),
         };
         Container::new(&request, &StartRecord::default(), &host)
     }

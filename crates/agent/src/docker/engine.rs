@@ -1,21 +1,29 @@
 //! The calls that the `docker` driver makes to the Docker Engine.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::time::Duration;
 
+use bollard::auth::DockerCredentials;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, ContainerInspectResponse, ImageConfig};
+use bollard::exec::{ResizeExecOptions, StartExecOptions, StartExecResults};
+use bollard::models::{
+    ContainerCreateBody, ContainerInspectResponse, ContainerStatsResponse, ExecConfig, ImageConfig,
+};
 use bollard::query_parameters::{
     ContainerArchiveInfoOptions, CreateContainerOptions, CreateImageOptions, DownloadFromContainerOptions,
-    KillContainerOptions, ListContainersOptions, LogsOptions, RemoveContainerOptions,
+    KillContainerOptions, ListContainersOptions, LogsOptions, RemoveContainerOptions, StatsOptions,
     UploadToContainerOptions,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use proto::driver::LaunchRequest;
+use proto::v1::TerminalSize;
+use tokio::io::AsyncWrite;
 use tokio::sync::OnceCell;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::container::{LABEL, owner_ids};
@@ -26,6 +34,10 @@ const TIMEOUT_SECONDS: u64 = 120;
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Number of bytes read from an image's `/etc/passwd`.
 const MAX_PASSWD_BYTES: usize = 1024 * 1024;
+/// Time limit for a request that tests the engine.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks on a command that has closed its output.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 
@@ -68,6 +80,16 @@ fn unless<T>(statuses: &[u16], result: Result<T, Error>) -> Result<Option<T>> {
     }
 }
 
+/// A command's standard input.
+pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
+
+/// A command that has been started in a container.
+pub struct Exec {
+    pub id: String,
+    pub output: BoxStream<'static, Result<LogOutput, Error>>,
+    pub input: Input,
+}
+
 /// A client that connects on first use.
 pub struct Engine {
     socket: String,
@@ -90,8 +112,81 @@ impl Engine {
         Ok(self.client.get_or_try_init(connect).await?)
     }
 
+    /// Checks that the engine responds.
+    pub async fn ping(&self) -> Result<()> {
+        let ping = async { Ok(self.client().await?.ping().await.map(drop)?) };
+        let silent = |_| EngineError::Unreachable(format!("no response within {PING_TIMEOUT:?}"));
+        timeout(PING_TIMEOUT, ping).await.map_err(silent)?
+    }
+
+    /// Returns an image's digest in its registry. It is empty for an image that the engine has, and that came from none.
+    pub async fn digest(&self, image: &str, credentials: Option<DockerCredentials>) -> Result<String> {
+        let client = self.client().await?;
+        let local = unless(&[NOT_FOUND], client.inspect_image(image).await)?;
+        if local.is_some_and(|local| local.repo_digests.unwrap_or_default().is_empty()) {
+            return Ok(String::new());
+        }
+        let found = client.inspect_registry_image(image, credentials).await?;
+        Ok(found.descriptor.digest.unwrap_or_default())
+    }
+
+    /// Starts a command in a container.
+    pub async fn exec(&self, name: &str, config: ExecConfig) -> Result<Exec> {
+        let client = self.client().await?;
+        let options = StartExecOptions {
+            tty: config.tty == Some(true),
+            ..StartExecOptions::default()
+        };
+        let id = client.create_exec(name, config).await?.id;
+        match client.start_exec(&id, Some(options)).await? {
+            StartExecResults::Attached { output, input } => Ok(Exec { id, output, input }),
+            StartExecResults::Detached => Err(EngineError::Rejected("the command has no streams".to_owned())),
+        }
+    }
+
+    /// Waits for a command to exit.
+    pub async fn exit_status(&self, id: &str) -> Result<i32> {
+        loop {
+            let found = unless(&[NOT_FOUND], self.client().await?.inspect_exec(id).await)?;
+            let forgotten = || EngineError::Unreachable("it no longer knows the command".to_owned());
+            let found = found.ok_or_else(forgotten)?;
+            match found.exit_code.filter(|_| found.running != Some(true)) {
+                Some(status) => return Ok(status as i32),
+                None => sleep(EXIT_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Sets the size of a command's terminal.
+    pub async fn resize(&self, id: &str, size: TerminalSize) -> Result<()> {
+        let options = ResizeExecOptions {
+            height: size.rows.try_into().unwrap_or(u16::MAX),
+            width: size.columns.try_into().unwrap_or(u16::MAX),
+        };
+        Ok(self.client().await?.resize_exec(id, options).await?)
+    }
+
+    /// Returns a container's counters.
+    pub async fn stats(&self, name: &str) -> Result<Option<ContainerStatsResponse>> {
+        let options = StatsOptions {
+            stream: false,
+            one_shot: true,
+        };
+        Ok(self
+            .client()
+            .await?
+            .stats(name, Some(options))
+            .boxed()
+            .try_next()
+            .await?)
+    }
+
     /// Pulls an image unless the engine has it, and returns its defaults.
-    pub async fn ensure_image(&self, image: &str) -> Result<ImageConfig> {
+    pub async fn ensure_image(
+        &self,
+        image: &str,
+        credentials: Option<DockerCredentials>,
+    ) -> Result<ImageConfig> {
         let client = self.client().await?;
         let found = match unless(&[NOT_FOUND], client.inspect_image(image).await)? {
             Some(found) => found,
@@ -104,7 +199,7 @@ impl Engine {
                     tag: (!has_tag).then(|| "latest".to_owned()),
                     ..CreateImageOptions::default()
                 };
-                let progress = client.create_image(Some(options), None, None);
+                let progress = client.create_image(Some(options), None, credentials);
                 progress.try_for_each(|_| async { Ok(()) }).await?;
                 client.inspect_image(image).await?
             }

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountPoint, MountType};
 use env::Blocking;
 
+use super::container::DATA_LABEL;
 use super::engine::{Engine, EngineError};
 
 const DIRECTORY: &str = ".image-volumes";
@@ -36,6 +37,8 @@ struct Volume {
     target: String,
     /// The directory that contains the one that is mounted.
     parent: PathBuf,
+    /// If it is within `settings.data`, the directory that it would hide, relative to the data.
+    hidden: Option<PathBuf>,
 }
 
 impl Volume {
@@ -45,10 +48,17 @@ impl Volume {
         let path: PathBuf = Path::new("/").join(target).components().collect();
         let target = path.to_str()?.to_owned();
         let mut chosen = data_targets.iter().filter(|own| **own != data);
+        let hidden = chosen
+            .clone()
+            .find_map(|own| Some(path.strip_prefix(own).ok()?.to_owned()));
         let is_covered = target == data || chosen.any(|own| Path::new(own).starts_with(&path));
         let name = target.replace('%', "%25").replace('/', "%2F");
         let parent = Path::new(data).join(DIRECTORY).join(name);
-        (!is_covered).then_some(Volume { target, parent })
+        (!is_covered).then_some(Volume {
+            target,
+            parent,
+            hidden,
+        })
     }
 
     fn source(&self) -> PathBuf {
@@ -61,17 +71,22 @@ impl Volume {
 
     /// Whether it has been copied. Blocks.
     fn exists(&self) -> io::Result<bool> {
-        let source = self.source();
-        let paths: Vec<&Path> = source.ancestors().take(3).collect();
-        for path in paths.into_iter().rev() {
-            match fs::symlink_metadata(path) {
-                Ok(metadata) if metadata.is_dir() => {}
-                Ok(_) => return Err(io::Error::other(format!("{} is not a directory", path.display()))),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-                Err(error) => return Err(error),
-            }
+        is_directory(&self.source(), 3)
+    }
+
+    /// Returns the directory that already has its files, if any: its copy, or what an image without this volume has stored at
+    /// its path. Blocks.
+    fn find(&self) -> io::Result<Option<PathBuf>> {
+        if self.exists()? {
+            return Ok(Some(self.source()));
         }
-        Ok(true)
+        let Some((data, relative)) = self.parent.ancestors().nth(2).zip(self.hidden.as_ref()) else {
+            return Ok(None);
+        };
+        let hidden = data.join(relative);
+        let has_files =
+            is_directory(&hidden, relative.iter().count())? && hidden.read_dir()?.next().is_some();
+        Ok(has_files.then_some(hidden))
     }
 
     /// Blocks.
@@ -104,6 +119,20 @@ impl Volume {
     }
 }
 
+/// Whether `path` exists. Fails unless its last `levels` components are directories, not links. Blocks.
+fn is_directory(path: &Path, levels: usize) -> io::Result<bool> {
+    let paths: Vec<&Path> = path.ancestors().take(levels).collect();
+    for path in paths.into_iter().rev() {
+        match fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.is_dir() => {}
+            Ok(_) => return Err(io::Error::other(format!("{} is not a directory", path.display()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(true)
+}
+
 fn new_mount(kind: MountType, source: &Path, target: &str) -> Mount {
     Mount {
         typ: Some(kind),
@@ -127,22 +156,31 @@ pub async fn mount(
         .iter()
         .flat_map(|config| config.mounts.iter().flatten());
     let own: Vec<Mount> = mounts
+        .clone()
         .filter(|mount| mount.source.as_deref() == Some(data))
         .cloned()
         .collect();
     let data_targets: Vec<&str> = own.iter().filter_map(|mount| mount.target.as_deref()).collect();
+    let is_mounted = |volume: &Volume| {
+        mounts
+            .clone()
+            .any(|mount| mount.target.as_deref().map(Path::new) == Some(Path::new(&volume.target)))
+    };
     let volumes: Vec<Volume> = declared
         .iter()
         .filter_map(|target| Volume::new(target, data, &data_targets))
+        .filter(|volume| !is_mounted(volume))
         .collect();
     let mut added = Vec::new();
     for volume in volumes {
-        if !volume.on_disk(blocking, Volume::exists).await? {
+        let found = volume.on_disk(blocking, Volume::find).await?;
+        if found.is_none() {
             let seed = format!("{name}-seed");
             engine.recreate(&seed, unstarted(body, own.clone())).await?;
             save_and_remove(engine, blocking, &seed).await?;
         }
-        added.push(new_mount(MountType::BIND, &volume.source(), &volume.target));
+        let source = found.unwrap_or_else(|| volume.source());
+        added.push(new_mount(MountType::BIND, &source, &volume.target));
     }
     let config = body.host_config.get_or_insert_default();
     config.mounts.get_or_insert_default().extend(added);
@@ -155,7 +193,14 @@ pub async fn save_and_remove(engine: &Engine, blocking: Blocking, name: &str) ->
         return Ok(());
     };
     let mounts = container.mounts.unwrap_or_default();
-    let is_data = |mount: &&MountPoint| mount.rw == Some(true) && mount.source == mount.destination;
+    let labels = container.config.and_then(|config| config.labels);
+    // A container of an earlier agent has no such label, and no other mount like that of its data.
+    let labelled = labels.as_ref().and_then(|labels| labels.get(DATA_LABEL)).cloned();
+    let is_data = |mount: &&MountPoint| {
+        mount.rw == Some(true)
+            && mount.source == mount.destination
+            && (labelled.is_none() || mount.source == labelled)
+    };
     let Some(data) = mounts
         .iter()
         .find(is_data)
@@ -169,7 +214,7 @@ pub async fn save_and_remove(engine: &Engine, blocking: Blocking, name: &str) ->
     let data_targets: Vec<&str> = own.filter_map(|mount| mount.destination.as_deref()).collect();
     let template = ContainerCreateBody {
         image: container.image,
-        labels: container.config.and_then(|config| config.labels),
+        labels,
         ..ContainerCreateBody::default()
     };
     for mount in &mounts {

@@ -60,6 +60,12 @@ pub struct StartRecord {
     /// Its ports by name, in case the agent loses its own record.
     #[prost(btree_map = "string, uint32", tag = "16")]
     pub ports: BTreeMap<String, u32>,
+    /// The name of its container. Empty if an agent before protocol 5 has created that.
+    #[prost(string, tag = "17")]
+    pub container_name: String,
+    /// Where its container has the data directory, if the service has chosen that.
+    #[prost(string, tag = "18")]
+    pub container_data: String,
 }
 
 impl StartRecord {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::marker::ProcessMarker;
 use super::record::StartRecord;
 use super::table::{self, ProcessStat};
-use super::{ExecState, cgroup, limits, log, spawn};
+use super::{ExecState, cgroup, exit_status, limits, log, spawn};
 use crate::files::{self, FileError};
 
 /// An instance's persisted record and its in-memory process state.
@@ -199,7 +199,14 @@ impl InstanceSlot {
         let runs = self.record.boot_id == shared.boot_id
             && table::get(pid).is_some_and(is_same_process)
             && ProcessMarker::of_process(pid, &shared.owner).is_none_or(is_ours);
-        (!runs).then(|| "exit status unknown: started by an earlier agent process".to_owned())
+        if runs {
+            return None;
+        }
+        let marker = self.record.marker().text(&shared.owner);
+        Some(match exit_status::read(Path::new(&self.record.home), &marker) {
+            Some(status) => format!("exit status: {status}"),
+            None => "exit status unknown: started by an earlier agent process".to_owned(),
+        })
     }
 
     fn finish(&mut self, shared: &ExecState, state: State, text: String) {

@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::limits::Limit;
 use super::marker::{self, ProcessMarker};
-use super::{cgroup, log, user};
+use super::{cgroup, exit_status, log, user};
 
 /// Spawns the program with the marker that its children inherit, and in `cgroup` if that can be created.
 /// The `limits` are mandatory. Returns as soon as the program is running.
@@ -39,14 +39,22 @@ pub fn spawn(
         let warn = |error: &std::io::Error| tracing::warn!(path = %path.display(), %error, "failed to create a cgroup; continuing without");
         cgroup::create(path).inspect_err(warn).ok()
     });
-    let mut command = Command::new(program);
+    // A shell in between would get the stop signal that is meant for the program.
+    let mut command = if request.is_task && request.stop_signal.is_empty() {
+        let recording = exit_status::recording(program, home);
+        recording.map_err(|error| format!("cannot create the file for the exit status: {error}"))?
+    } else {
+        let mut command = Command::new(program);
+        command.stdin(Stdio::null());
+        command
+    };
     command
         .args(arguments)
         .env_clear()
         .envs(&request.environment)
         .env(marker::VARIABLE, mark.text(owner));
     command.current_dir(&request.directory);
-    command.stdin(Stdio::null()).stdout(out).stderr(err);
+    command.stdout(out).stderr(err);
     track(&mut command, mark.tag(owner), cgroup, limits);
     if let Some(user) = user {
         user.apply(&mut command);
@@ -59,8 +67,13 @@ pub fn spawn(
 /// Makes a command's processes findable: gives it a tag, a cgroup and its own process group, which also keeps
 /// terminal signals to the agent from reaching it. Each is best effort, because the others still apply.
 /// The command fails if it cannot join the cgroups in `limits`.
-#[expect(unsafe_code, reason = "the child must be marked before it can fork")]
 pub fn track(command: &mut Command, tag: u64, cgroup: Option<File>, limits: Vec<File>) {
+    mark(command.process_group(0), tag, cgroup, limits);
+}
+
+/// Like [`track`], without the process group.
+#[expect(unsafe_code, reason = "the child must be marked before it can fork")]
+pub fn mark(command: &mut Command, tag: u64, cgroup: Option<File>, limits: Vec<File>) {
     let limit = Rlimit {
         current: Some(tag),
         ..getrlimit(Resource::Locks)
@@ -76,5 +89,5 @@ pub fn track(command: &mut Command, tag: u64, cgroup: Option<File>, limits: Vec<
         Ok(())
     };
     // SAFETY: between fork and exec, `mark` makes only system calls and neither allocates nor locks.
-    unsafe { command.process_group(0).pre_exec(mark) };
+    unsafe { command.pre_exec(mark) };
 }

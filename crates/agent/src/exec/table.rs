@@ -1,6 +1,7 @@
 //! Access to the kernel's process table through `/proc`.
 
 use std::fs;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -54,6 +55,27 @@ fn parse(text: &str) -> Option<ProcessStat> {
         start_time: fields.get(19)?.parse().ok()?,
         is_zombie: matches!(*fields.first()?, "Z" | "X"),
     })
+}
+
+/// Returns the CPU time of a process and of the children that it has waited for.
+pub fn cpu_time(pid: i32) -> Option<Duration> {
+    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let times = text.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+    let ticks: u64 = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    Some(Duration::from_millis(
+        ticks * 1000 / rustix::param::clock_ticks_per_second(),
+    ))
+}
+
+/// Returns a process's resident memory, in which a page that it shares with others counts in proportion.
+pub fn memory_bytes(pid: i32) -> Option<u64> {
+    let field = |file: &str, name: &str| {
+        let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+        let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    let kilobytes = field("smaps_rollup", "Pss:").or_else(|| field("status", "VmRSS:"))?;
+    Some(kilobytes * 1024)
 }
 
 /// Reads a variable from the environment that a process was started with.

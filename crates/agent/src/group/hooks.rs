@@ -1,6 +1,7 @@
 //! Single runs of an instance's hooks and of its role probe.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub struct HookRunner {
     pub start: StartId,
     pub paths: InstancePaths,
     pub sandbox: Option<Arc<Sandbox>>,
+    /// Whether commands run in a container that has the instance's directories mounted.
+    pub is_in_container: bool,
     pub hooks: InstanceCommands,
     pub probes: InstanceCommands,
     pub transfer: Transfer,
@@ -85,7 +88,7 @@ impl HookRunner {
     pub(super) async fn write_files(&self, input: Arc<GroupInput>) -> Result<RenderedFiles, String> {
         let dir = self.paths.group();
         let secrets = self.paths.secrets.clone();
-        let user = self.hooks.user.clone();
+        let user = self.file_owner();
         let write = move || {
             if let Some(secrets) = &secrets {
                 input.secrets.values.update_files(secrets, &user)?;
@@ -381,10 +384,27 @@ impl HookRunner {
         })
     }
 
+    /// Returns the user who must own the files that hooks use. Empty for the agent's own.
+    fn file_owner(&self) -> String {
+        // The driver has given the data directory to the container's user, who may have no account on the host.
+        let data = self
+            .is_in_container
+            .then(|| fs::metadata(self.paths.data()).ok())
+            .flatten();
+        match data.filter(|_| rustix::process::geteuid().is_root()) {
+            Some(data) => format!("{}:{}", data.uid(), data.gid()),
+            None => self.hooks.user.clone(),
+        }
+    }
+
     /// Returns a path in a new directory that the instance's user can write to, beside the directory for an archive.
     async fn prepare_backup_file(&self) -> Result<PathBuf, String> {
-        let dir = self.paths.backup();
-        let user = self.hooks.user.clone();
+        let dir = if self.is_in_container {
+            self.paths.exchange().join("backup")
+        } else {
+            self.paths.backup()
+        };
+        let user = self.file_owner();
         let file = dir.join("dump");
         let prepare = move || {
             volume::erase(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))?;

@@ -170,6 +170,7 @@ impl Agents for Service {
                     Some(HostMessage::Hello(hello)) => state.hello = Some(hello),
                     Some(HostMessage::Facts(facts)) => drop(state.facts.insert(facts.space, facts)),
                     Some(HostMessage::Log(chunk)) => state.log = chunk.text,
+                    Some(HostMessage::Answer(_)) => {}
                 }
             }
         });

@@ -89,6 +89,7 @@ impl Driver for Directory {
             processes: launched.or(prepared).into_iter().collect(),
             volumes: self.backend.lock().volume.into_iter().collect(),
             has_sandboxes: true,
+            error: String::new(),
             supports_options: true,
         }))
     }

@@ -47,6 +47,7 @@ impl HostFacts {
             restore_epoch,
             lease_request,
             origin,
+            driver_error,
             partial: _,
             positions: _,
         } = self;
@@ -58,6 +59,7 @@ impl HostFacts {
             && *ports == previous.ports
             && *devices == previous.devices
             && *restore_epoch == previous.restore_epoch
+            && *driver_error == previous.driver_error
             && *origin == previous.origin;
         if !is_otherwise_same {
             return None;

@@ -37,6 +37,10 @@ pub(crate) fn builtin_roles() -> BTreeMap<String, Role> {
         ("operator", operate),
         ("admin", vec![rule("*", "*")]),
         ("agent", vec![rule("attach", "hosts")]),
+        (
+            "holdfast:load-balancer",
+            vec![rule("read report", "services"), rule("read", "certificates")],
+        ),
     ];
     roles
         .map(|(name, rules)| (name.to_owned(), Role { rules }))

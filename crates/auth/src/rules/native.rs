@@ -2,7 +2,7 @@
 
 use proto::v1;
 
-use super::{Demand, Rule, cluster, entities, sites};
+use super::{Demand, Rule, applications, cluster, entities, sites};
 use crate::grants::Requirement;
 use crate::permission::Resource::{
     Access, Audit, Backups, Cluster, Hosts, Jobs, Logs, Secrets, Services, Snapshots,
@@ -71,7 +71,7 @@ fn on_backup(verb: Verb, backup: &str) -> Permission {
     }
 }
 
-/// A specification can read secrets and a backup, so applying it needs the permissions for those too.
+/// A specification can read secrets and a backup and run a task, so applying it needs the permissions for those too.
 pub(super) fn apply(request: v1::ApplyServiceRequest) -> Demand {
     let mut demand = on_service(Apply, Services, &request.namespace, &request.name, "");
     let mut specs: Vec<&v1::Spec> = request.spec.iter().collect();
@@ -85,6 +85,18 @@ pub(super) fn apply(request: v1::ApplyServiceRequest) -> Demand {
         let secrets = spec.launch.iter().flat_map(|launch| &launch.secrets);
         permissions
             .extend(secrets.map(|secret| Permission::on(Use, Secrets, &request.namespace, &secret.name)));
+        let certificates = spec.traffic.iter().map(|traffic| &traffic.certificate);
+        for secret in certificates.filter(|name| !name.is_empty()) {
+            permissions.insert(Permission::on(Use, Secrets, &request.namespace, secret));
+        }
+        if !spec.before_update.is_empty() {
+            permissions.insert(Permission::on(
+                Operate,
+                Services,
+                &request.namespace,
+                &spec.before_update,
+            ));
+        }
         if !spec.restore_from.is_empty() {
             permissions.insert(on_backup(Restore, &spec.restore_from));
         }
@@ -417,18 +429,21 @@ pub(super) fn services() -> impl Iterator<Item = (&'static str, Vec<Rule>)> {
     });
     // The handler requires `read services` for each cluster that Envoy subscribes to.
     let envoy = Rule::requiring("StreamEndpoints", Requirement::AnyRole).long_lived();
-    limited.chain(sites::services()).chain([
-        ("holdfast.v1.Cluster", cluster::rules()),
-        ("holdfast.v1.Diagnostics", reads(Cluster, &["DescribeNode"])),
-        ("holdfast.v1.Statistics", statistics()),
-        ("holdfast.v1.Agents", agents()),
-        ("holdfast.v1.Backups", backups()),
-        ("holdfast.v1.EntityStore", entities::members()),
-        ("holdfast.v1.Snapshots", snapshots()),
-        ("holdfast.v1.Access", access()),
-        ("holdfast.v1.Certificates", certificates()),
-        ("holdfast.v1.Secrets", secrets()),
-        ("holdfast.v1.Audit", reads(Audit, &["List"])),
-        ("envoy.service.endpoint.v3.EndpointDiscoveryService", vec![envoy]),
-    ])
+    limited
+        .chain(sites::services())
+        .chain(applications::services())
+        .chain([
+            ("holdfast.v1.Cluster", cluster::rules()),
+            ("holdfast.v1.Diagnostics", reads(Cluster, &["DescribeNode"])),
+            ("holdfast.v1.Statistics", statistics()),
+            ("holdfast.v1.Agents", agents()),
+            ("holdfast.v1.Backups", backups()),
+            ("holdfast.v1.EntityStore", entities::members()),
+            ("holdfast.v1.Snapshots", snapshots()),
+            ("holdfast.v1.Access", access()),
+            ("holdfast.v1.Certificates", certificates()),
+            ("holdfast.v1.Secrets", secrets()),
+            ("holdfast.v1.Audit", reads(Audit, &["List"])),
+            ("envoy.service.endpoint.v3.EndpointDiscoveryService", vec![envoy]),
+        ])
 }

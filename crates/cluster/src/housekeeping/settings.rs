@@ -56,6 +56,7 @@ mod tests {
                 ..NamespaceSettings::default()
             }),
             generation,
+            ..Namespace::default()
         };
         ClusterMap {
             cluster: Some(Cluster {

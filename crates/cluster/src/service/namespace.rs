@@ -143,6 +143,7 @@ pub(super) async fn put(
         name: request.name.clone(),
         settings: Some(settings),
         generation: 0,
+        ..Namespace::default()
     };
     let change = Change::PutNamespace(namespace.clone());
     let put = allocated(meta.change(change, request.session).await?)?;

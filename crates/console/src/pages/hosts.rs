@@ -93,6 +93,7 @@ fn host_state(host: &v1::Host) -> (Tone, &'static str) {
     match (host.controllers, host.leaving) {
         (0, _) => (Tone::Bad, "unreachable"),
         (_, true) => (Tone::Warn, "draining"),
+        _ if !host.driver_errors.is_empty() => (Tone::Bad, "driver down"),
         (_, false) => (Tone::Good, "ready"),
     }
 }
@@ -170,8 +171,12 @@ fn stats(first: Markup, hosts: &[&v1::Host]) -> Markup {
 }
 
 fn host_count(hosts: &[&v1::Host]) -> Markup {
-    let count = |tone| hosts.iter().filter(|host| host_state(host).0 == tone).count();
-    let detail = format!("{} unreachable, {} draining", count(Tone::Bad), count(Tone::Warn));
+    let count = |state| hosts.iter().filter(|host| host_state(host).1 == state).count();
+    let detail = format!(
+        "{} unreachable, {} draining",
+        count("unreachable"),
+        count("draining")
+    );
     ui::stat("Hosts", format::number(hosts.len()), detail)
 }
 

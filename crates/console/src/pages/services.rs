@@ -4,6 +4,7 @@ mod actions;
 mod activity;
 pub(super) mod instances;
 mod logs;
+mod runs;
 mod topology;
 mod versions;
 
@@ -35,6 +36,15 @@ const TABS: [(&str, &str); 7] = [
     ("Logs", "logs"),
 ];
 
+/// The same for a task.
+const TASK_TABS: [(&str, &str); 5] = [
+    ("Runs", "runs"),
+    ("Instances", "instances"),
+    ("Versions", "versions"),
+    ("Events", "events"),
+    ("Logs", "logs"),
+];
+
 /// The namespace and the name in a URL.
 type ServicePath = Path<(String, String)>;
 
@@ -44,6 +54,7 @@ pub(super) fn routes() -> Router {
         .route("/console/services", get(list))
         .route(&path(""), get(topology::page))
         .route(&path("/instances"), get(instances::page))
+        .route(&path("/runs"), get(runs::page))
         .route(&path("/versions"), get(versions::page))
         .route(&path("/autoscaler"), get(activity::autoscaler))
         .route(&path("/events"), get(activity::events))
@@ -93,7 +104,7 @@ async fn list(context: Context) -> PageResult {
                 form .filters {
                     (ui::filter(&context, "Name", "q"))
                     (choice(&context, "Namespace", "namespace", &namespaces))
-                    (choice(&context, "Kind", "kind", &["stateless", "stateful", "entities", "external"]))
+                    (choice(&context, "Kind", "kind", &["stateless", "stateful", "entities", "task", "external"]))
                     (choice(&context, "Health", "health", &["ready", "degraded", "none ready", "idle", "unknown"]))
                     button { "Filter" }
                 }
@@ -112,7 +123,7 @@ fn row(context: &Context, view: &v1::ServiceView, (tone, health): &(Tone, String
     let status = record.status.unwrap_or_default();
     html! {
         tr {
-            td .name { a href=(Link::service(&view.namespace, &view.name, "")) { strong { (view.name) } } }
+            td .name { a href=(Link::service(&view.namespace, &view.name, tabs(view)[0].1)) { strong { (view.name) } } }
             td .name { (view.namespace) }
             td { (kind(view)) }
             td { (ui::badge(*tone, health)) }
@@ -124,6 +135,10 @@ fn row(context: &Context, view: &v1::ServiceView, (tone, health): &(Tone, String
     }
 }
 
+fn tabs(view: &v1::ServiceView) -> &'static [(&'static str, &'static str)] {
+    if kind(view) == "task" { &TASK_TABS } else { &TABS }
+}
+
 fn is_stateful(spec: &v1::Spec) -> bool {
     spec::parts(spec).any(|(_, part)| part.volume.is_some() || part.roles.is_some())
 }
@@ -132,6 +147,7 @@ fn kind(view: &v1::ServiceView) -> &'static str {
     match &view.spec {
         Some(spec) if spec.external => "external",
         Some(spec) if spec.entities.is_some() => "entities",
+        Some(spec) if spec.task.is_some() => "task",
         Some(spec) if is_stateful(spec) => "stateful",
         _ => "stateless",
     }
@@ -222,7 +238,7 @@ impl Service {
             status: record.status.clone().unwrap_or_default(),
             // Resizing a component applies a new version.
             can_scale: if spec.components.is_empty() {
-                can_operate
+                can_operate && spec.task.is_none()
             } else {
                 can_apply
             },
@@ -296,12 +312,14 @@ impl Service {
                 @if let Some(drills) = self.record.drills.as_ref().filter(|drills| !drills.failure.is_empty()) {
                     (ui::notice(tone.max(Tone::Warn), prose(&format!("The last restore drill failed: {}", drills.failure))))
                 }
+                @for conflict in &self.view.conflicts { (ui::notice(Tone::Warn, ui::prose(conflict))) }
                 @if !self.record.rotation_error.is_empty() {
                     (ui::notice(tone.max(Tone::Warn), prose(&self.record.rotation_error)))
                 }
             }
             (self.summary(context))
-            (ui::tabs(tab, &TABS.map(|(label, segment)| (label, self.link(segment)))))
+            (self.images())
+            (ui::tabs(tab, &Vec::from_iter(tabs(&self.view).iter().map(|(label, segment)| (*label, self.link(segment))))))
             (body)
         };
         let all = Link::new(&["services"]);
@@ -309,6 +327,26 @@ impl Service {
             .parent("Services", all.clone())
             .parent(&self.view.namespace, all.with("namespace", &self.view.namespace))
             .toolbar(toolbar)
+    }
+
+    /// The images of the desired version, if it has any.
+    fn images(&self) -> Markup {
+        let parts = spec::parts(&self.spec).filter_map(|(component, part)| {
+            let launch = part.launch.as_ref()?;
+            let for_pods = launch.kubernetes.as_ref().map(|options| &options.image);
+            let image = launch.settings.get("image").or(for_pods)?;
+            let digest = launch
+                .resolved_image
+                .as_ref()
+                .map_or("", |resolved| &resolved.digest);
+            let label = if component.is_empty() { "Image" } else { component };
+            Some((
+                label,
+                html! { code { (image) } " " span .muted.mono title=(digest) { (format!("{digest:.19}")) } },
+            ))
+        });
+        let rows: Vec<_> = parts.collect();
+        html! { @if !rows.is_empty() { section .card { (ui::properties(&rows)) } } }
     }
 
     fn summary(&self, context: &Context) -> Markup {

@@ -124,7 +124,7 @@ impl Client {
     }
 }
 
-fn random_token() -> String {
+pub(super) fn random_token() -> String {
     let random = RandomState::new();
     format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1))
 }

@@ -15,6 +15,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "instance",
             "volume",
             "secret",
+            "task",
             "job",
             "entity",
             "operation",

@@ -9,7 +9,6 @@ use kubernetes::{DriverConfig, KubernetesDriver};
 use spec::units::cpus;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use tokio::signal::unix::SignalKind;
 
 /// The label by which the controllers recognize a preemptible host.
@@ -75,6 +74,12 @@ pub struct Args {
     /// /var/run/docker.sock]
     #[arg(long, value_name = "SOCKET", num_args = 0..=1, default_missing_value = DOCKER_SOCKET)]
     pub docker: Option<String>,
+    /// A file or directory within which containers may mount what their services ask for; may be repeated
+    #[arg(long = "allow-mount", requires = "docker", value_name = "PATH")]
+    pub allowed_mounts: Vec<PathBuf>,
+    /// Refuse `holdfast instance exec` on this host
+    #[arg(long, env = "HOLDFAST_AGENT_NO_EXEC")]
+    pub no_exec: bool,
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "HOLDFAST_AGENT_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
@@ -214,6 +219,8 @@ pub async fn run(args: Args, global: Global) -> Result {
         labels,
         devices: args.devices.into_iter().collect(),
         docker: args.docker,
+        allowed_mounts: args.allowed_mounts,
+        allows_exec: !args.no_exec,
         cpu_milli: args.capacity.cpu_milli,
         memory_bytes: args.capacity.memory_bytes,
         data_dir: args.data_dir,
@@ -245,7 +252,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         let monitor = monitor.clone();
         match cluster {
             Some(cluster) => {
-                let open = |host| Arc::new(KubernetesDriver::start(cluster, host)) as _;
+                let open = |host| KubernetesDriver::start(cluster, host);
                 agent::run_kubernetes(config, env, monitor, open, stop).await
             }
             None => agent::run_monitored(config, env, monitor, stop).await,

@@ -209,6 +209,10 @@ fn table(output: &Output, hosts: &[v1::Host], sites: &[v1::SiteInfo]) -> String 
         let state = match (host.controllers, is_draining) {
             (0, _) => Text::styled("unreachable", Severity::Bad),
             (_, true) => Text::styled("draining", Severity::Warn),
+            _ if !host.driver_errors.is_empty() => {
+                let failing: Vec<&str> = host.driver_errors.keys().map(String::as_str).collect();
+                Text::styled(format!("{} is down", failing.join(", ")), Severity::Bad)
+            }
             (_, false) => Text::styled("ready", Severity::Good),
         };
         let mut row = vec![

@@ -1,4 +1,6 @@
-//! `holdfast instance`: list, describe, offline, online, replace, remove.
+//! `holdfast instance`: list, describe, exec, offline, online, replace, remove.
+
+mod exec;
 
 use super::Session;
 use super::service::change::Force;
@@ -8,7 +10,7 @@ use super::service::show::{find, with_service_hint};
 use super::service::table;
 use super::site::view::ServiceSites;
 use crate::failure::Result;
-use crate::output::{Output, cell, count, date, time};
+use crate::output::{Output, cell, count, date, size, time};
 use clap::Subcommand;
 use holdfast_client::{ServiceName, v1};
 use serde::Serialize;
@@ -43,6 +45,15 @@ Examples:
 Examples:
   holdfast instance describe web 7")]
     Describe(Target),
+    /// Run a command with an instance's environment and user, inside its container or Pod if it has one
+    #[command(after_help = "\
+Examples:
+  holdfast instance exec web 7 -- env
+  holdfast instance exec web -t -- sh
+  holdfast instance exec db --role primary -i -- sh -c 'cat >$HOLDFAST_DATA/note' <note
+
+The exit status is the command's. The command is killed if this process ends first.")]
+    Exec(exec::Exec),
     /// Stop an instance, keeping its ordinal, host, ports and data
     #[command(after_help = "\
 Examples:
@@ -98,6 +109,8 @@ struct List {
 #[derive(Serialize)]
 struct Description {
     instance: v1::Instance,
+    /// `None` unless it is running and its agent has measured it.
+    usage: Option<v1::InstanceUsage>,
     events: Vec<v1::Event>,
 }
 
@@ -122,6 +135,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             sites.show(&session.output, &list, |_| tables.join("\n\n"))
         }
         Command::Describe(target) => describe(&session, &target).await,
+        Command::Exec(args) => exec::run(&session, args).await,
         Command::Offline(target) => {
             let text = "is stopping; its ordinal, host and data are kept";
             set_desired(&session, &target, v1::Wish::Offline, "offline", text).await
@@ -186,7 +200,14 @@ async fn describe(session: &Session, target: &Target) -> Result {
         .into_iter()
         .filter(|event| event.instance == instance.id)
         .collect();
-    let shown = Description { instance, events };
+    // An older controller cannot measure.
+    let measured = session.call(session.cluster.usage(&target.service)).await.ok();
+    let usage = measured.and_then(|mut measured| measured.instances.remove(&instance.id));
+    let shown = Description {
+        instance,
+        usage,
+        events,
+    };
     session
         .output
         .show(&shown, |output| text(output, &shown, has_sites, view.now_ms))
@@ -212,6 +233,10 @@ fn text(output: &Output, shown: &Description, has_sites: bool, now_ms: u64) -> S
     }
     for (name, value) in [("site", &instance.site), ("node", &instance.node)] {
         rows.extend((has_sites && !value.is_empty()).then(|| vec![cell(name), cell(value)]));
+    }
+    if let Some(usage) = &shown.usage {
+        rows.push(vec![cell("cpu"), cell(usage.cpu_milli as f64 / 1000.0)]);
+        rows.push(vec![cell("memory"), cell(size(usage.memory_bytes))]);
     }
     if let Some(permit) = &instance.permit {
         rows.push(vec![
@@ -275,6 +300,7 @@ mod tests {
         let shown = Description {
             instance,
             events: vec![event],
+            usage: None,
         };
         let text = text(&Output::new(Format::Table), &shown, false, 0);
         for part in [

@@ -1,4 +1,4 @@
-//! `holdfast lb`: runs the load balancer of one service until a signal stops it.
+//! `holdfast lb`: runs the load balancer of one service, or of all, until a signal stops it.
 
 use super::daemon::{Logs, host_name, until_signal};
 use super::monitoring::serve_during;
@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
+  holdfast lb --all
+  holdfast lb --all --containers --dns 127.0.0.1:5353
   holdfast lb --service web
   holdfast lb --service shop/web --listen 0.0.0.0:8080 --zone a --data-dir /var/lib/holdfast-lb
   holdfast lb --service cache --dns 127.0.0.1:5353
@@ -19,13 +21,30 @@ Examples:
 The HTTP addresses, TCP listeners, balancing algorithm and queue limits come from the service file, so changes
 reach all of its load balancers. SIGTERM and Ctrl-C let in-flight requests finish.
 
+With --all, the services that have traffic.host_names share --listen and --listen-https, and their certificates come
+from secrets.
+
 The --tls-* flags apply to the listeners, and their files are read again when they change. The connection to the
 controllers uses --cacert, --cert, --key and --token-file.")]
 pub struct Args {
     /// The service, as NAME or NAMESPACE/NAME
-    #[arg(long, value_name = "SERVICE")]
-    pub service: ServiceName,
-    /// HTTP listen address [default: the service's traffic.listen]
+    #[arg(long, value_name = "SERVICE", required_unless_present = "all")]
+    pub service: Option<ServiceName>,
+    /// Balance every service that this identity may read
+    #[arg(long, conflicts_with_all = ["service", "tls_cert"])]
+    pub all: bool,
+    /// With --all, the HTTPS address of the services that have a certificate
+    #[arg(
+        long,
+        conflicts_with = "service",
+        default_value = "0.0.0.0:443",
+        value_name = "HOST:PORT"
+    )]
+    pub listen_https: String,
+    /// With --all, also serve each loopback address to the containers behind this bridge [default bridge: docker0]
+    #[arg(long, conflicts_with = "service", value_name = "INTERFACE", num_args = 0..=1, default_missing_value = "docker0")]
+    pub containers: Option<String>,
+    /// HTTP listen address [default: the service's traffic.listen, or 0.0.0.0:80 with --all]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
     /// Address on which to serve DNS for SERVICE.NAMESPACE.holdfast, over UDP and TCP [default: none]
@@ -81,9 +100,13 @@ pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
     crate::renewal::Renewal::spawn_for(&connection);
     let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
+    let (namespace, service) = args
+        .service
+        .map(|service| (service.namespace, service.name))
+        .unwrap_or_default();
     let config = lb::Config {
-        namespace: args.service.namespace,
-        service: args.service.name,
+        namespace,
+        service,
         listen: args.listen,
         dns: args.dns,
         tls: args.tls_cert.zip(args.tls_key).map(|(cert, key)| lb::TlsConfig {
@@ -99,13 +122,24 @@ pub async fn run(args: Args, global: Global) -> Result {
         name,
     };
     let monitor = lb::Monitor::default();
+    let run = async |stop| {
+        if !args.all {
+            return lb::run_monitored(config, Env::production(), monitor.clone(), stop).await;
+        }
+        let config = lb::AllConfig {
+            common: config,
+            listen_https: args.listen_https,
+            bridge: args.containers,
+        };
+        lb::run_all(config, Env::production(), monitor.clone(), stop).await
+    };
     let work = |stop| {
         node::fd_limit::raise_limit();
         serve_during(
             args.listen_http.as_deref(),
             || monitor.metrics(),
             || monitor.not_ready_reasons(),
-            lb::run_monitored(config, Env::production(), monitor.clone(), stop),
+            run(stop),
         )
     };
     let ended = until_signal(args.logs, work).await??;

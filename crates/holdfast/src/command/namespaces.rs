@@ -1,6 +1,7 @@
-//! `holdfast namespace`: list, create, set, rate-limit, move, delete.
+//! `holdfast namespace`: list, create, set, rate-limit, host-names, move, delete.
 
 mod delete;
+mod host_names;
 mod rate_limit;
 
 use super::Session;
@@ -61,6 +62,8 @@ Examples:
     },
     /// List, set or remove request rate limits
     RateLimit(rate_limit::Args),
+    /// Show or change the host names that a namespace's services may claim
+    HostNames(host_names::Args),
     /// Move a namespace to another partition, or to one of its own, without downtime
     #[command(after_help = "\
 Examples:
@@ -144,6 +147,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             new.create_only = true;
             put(&session, new, "created").await
         }
+        Namespaces::HostNames(args) => host_names::run(&session, args).await,
         Namespaces::Set { name, settings } => {
             let all = session.call(session.cluster.namespaces()).await?;
             let Some(old) = all.into_iter().find(|old| old.name == name) else {

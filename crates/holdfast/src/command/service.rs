@@ -7,7 +7,7 @@ mod convert;
 pub mod display;
 mod explain;
 mod groups;
-mod logs;
+pub mod logs;
 pub mod names;
 mod scale;
 pub mod show;

@@ -211,6 +211,16 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
             converging(0, view.instances.len(), "")
         };
     }
+    if is_observed && spec.as_ref().is_some_and(|spec| spec.task.is_some()) {
+        return Convergence::Converged;
+    }
+    let prerequisite = service.prerequisite.as_ref();
+    if is_observed
+        && prerequisite.is_some_and(|run| run.failed && run.version == service.version)
+        && view.waits_for() == v1::ReasonKind::Prerequisite
+    {
+        return Convergence::Failed(status.reason.clone());
+    }
     let failed = current
         .iter()
         .find(|instance| instance.state() == v1::InstanceState::InstanceFailed);

@@ -237,20 +237,24 @@ async fn forward(mut stream: impl AsyncRead + Unpin, is_stderr: bool, outputs: &
 }
 
 fn outcome(status: Option<ExitStatus>) -> Result<(), Failure> {
-    let status =
-        status.ok_or_else(|| Failure::Interrupted("the connection to the Pod was lost".to_owned()))?;
+    match exit_status(status).map_err(Failure::Interrupted)? {
+        0 => Ok(()),
+        status => Err(Failure::Exited(format!("exit status: {status}"))),
+    }
+}
+
+/// Returns a command's exit status, or why that is unknown.
+pub fn exit_status(status: Option<ExitStatus>) -> Result<i32, String> {
+    let status = status.ok_or("the connection to the Pod was lost")?;
     if status.status.as_deref() == Some("Success") {
-        return Ok(());
+        return Ok(0);
     }
     let mut causes = status
         .details
         .and_then(|details| details.causes)
         .into_iter()
         .flatten();
-    Err(
-        match causes.find(|cause| cause.reason.as_deref() == Some("ExitCode")) {
-            Some(cause) => Failure::Exited(format!("exit status: {}", cause.message.unwrap_or_default())),
-            None => Failure::Interrupted(status.message.unwrap_or_default()),
-        },
-    )
+    let exited = causes.find(|cause| cause.reason.as_deref() == Some("ExitCode"));
+    let code = exited.and_then(|cause| cause.message?.parse().ok());
+    code.ok_or(status.message.unwrap_or_default())
 }

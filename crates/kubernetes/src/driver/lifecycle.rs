@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::api::{CONFLICT, FORBIDDEN, except, request};
-use super::manifest::{Holder, Manifests, grace_seconds};
+use super::manifest::{Holder, Manifests, grace_seconds, restrict};
 use super::record::{self, Phase, Record};
 use super::store::{Change, Store, from_manifest};
 use super::view::View;
@@ -25,6 +25,10 @@ const WAIT: Duration = Duration::from_secs(3);
 const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Time after which a start fails whose Pod has a node but does not run. It includes pulling the image.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// How the scheduler says that nodes are cordoned, and the taint of those.
+const CORDONED_NODES: &str = "node(s) were unschedulable";
+const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 /// Records a start, creates its Pod, and waits briefly for it to run.
 pub async fn prepare(
@@ -64,15 +68,19 @@ pub async fn prepare(
     let Some(view) = view.clone().filter(is_pending) else {
         return process(view);
     };
-    let mut problem = view.problem.clone();
+    let problem = view.problem.clone();
     if view.pod.is_none() {
+        grow_claim(store, &view, spec.volume.map_or(0, |volume| volume.bytes)).await?;
         match create_pod(store, manifests.pod(store.config.host_network)).await? {
             Creation::Done => {}
-            Creation::Forbidden(reason) => problem = reason,
+            Creation::Forbidden(reason) => return finish(store, epoch, &view, Phase::Refused, &reason).await,
             Creation::Invalid(reason) => {
                 return finish(store, epoch, &view, Phase::NotStarted, &reason).await;
             }
         }
+    }
+    if view.record.follows_exit && holder.is_claim && problem.contains(CORDONED_NODES) {
+        tolerate_cordon(store, &view.record.pod).await?;
     }
     let slot = store.slot(holder);
     let waited = {
@@ -133,6 +141,7 @@ async fn begin(store: &Store, epoch: u64, manifests: &Manifests<'_>) -> Result<O
                 instance: start.instance,
                 number: start.number,
                 pod: manifests.pod_name(),
+                follows_exit: record.as_ref().is_some_and(Record::has_exited_by_itself),
                 ..Record::default()
             });
         }
@@ -158,16 +167,71 @@ enum Creation {
 }
 
 async fn create_pod(store: &Store, manifest: Result<Value, String>) -> Result<Creation, Status> {
-    let pod: Pod = match manifest {
-        Ok(manifest) => from_manifest(manifest)?,
+    let mut manifest = match manifest {
+        Ok(manifest) => manifest,
         Err(reason) => return Ok(Creation::Invalid(reason)),
     };
-    let options = PostParams::default();
-    match request("create the Pod", || store.pods.create(&options, &pod)).await {
+    let create = async |manifest: Value| {
+        let pod: Pod = from_manifest(manifest)?;
+        let options = PostParams::default();
+        request("create the Pod", || store.pods.create(&options, &pod)).await
+    };
+    let mut created = create(manifest.clone()).await;
+    if created
+        .as_ref()
+        .is_err_and(|error| error.code == FORBIDDEN && error.message.contains("violates PodSecurity"))
+    {
+        restrict(&mut manifest);
+        created = create(manifest).await;
+    }
+    match created {
         Err(error) if error.is_invalid() => Ok(Creation::Invalid(error.message)),
         Err(error) if error.code == FORBIDDEN => Ok(Creation::Forbidden(error.message)),
         other => Ok(except(CONFLICT, other).map(|_| Creation::Done)?),
     }
+}
+
+/// Raises a claim's request to `bytes`. If its storage class does not allow that, the instance starts with the size that it has.
+async fn grow_claim(store: &Store, view: &View, bytes: u64) -> Result<(), Status> {
+    if !view.holder.is_claim || bytes <= view.bytes {
+        return Ok(());
+    }
+    let api = store.holders(true);
+    let name = view.holder.name(&store.host);
+    let patch = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": bytes.to_string()}}}}));
+    let options = PatchParams::default();
+    match request(&format!("grow claim {name}"), || {
+        api.patch(&name, &options, &patch)
+    })
+    .await
+    {
+        Err(error) if error.is_invalid() || error.code == FORBIDDEN => {
+            tracing::warn!(error = error.message, "a claim keeps its size");
+            Ok(())
+        }
+        other => Ok(other.map(drop)?),
+    }
+}
+
+/// Lets a Pod that has found no other node run on a cordoned one, as Kubernetes would restart a container there.
+async fn tolerate_cordon(store: &Store, name: &str) -> Result<(), Status> {
+    let spec = store.read_pod(name).await?.and_then(|pod| pod.spec);
+    let mut tolerations = spec.and_then(|spec| spec.tolerations).unwrap_or_default();
+    if tolerations
+        .iter()
+        .all(|toleration| toleration.key.as_deref() != Some(CORDON_TAINT))
+    {
+        tolerations.push(from_manifest(
+            json!({"key": CORDON_TAINT, "operator": "Exists", "effect": "NoSchedule"}),
+        )?);
+        let patch = Patch::Merge(json!({"spec": {"tolerations": tolerations}}));
+        let options = PatchParams::default();
+        request(&format!("update Pod {name}"), || {
+            store.pods.patch(name, &options, &patch)
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 /// Writes the start script to a prepared Pod. Its gate opens only once, so a repetition has no effect.

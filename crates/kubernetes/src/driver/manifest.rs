@@ -20,6 +20,10 @@ const MAX_PORT_NAME_BYTES: usize = 15;
 /// Number of bytes of the service's name in a Pod's name.
 const POD_PREFIX_BYTES: usize = 24;
 
+/// Kubernetes needs a user's ID before the image can be read. These users have one ID in the stock Debian-based images.
+const STOCK_USERS: [&str; 4] = ["postgres", "mysql", "redis", "valkey"];
+const STOCK_UID: &str = "999";
+
 /// Identifies the object that holds an instance's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
@@ -234,6 +238,17 @@ impl Manifests<'_> {
     }
 }
 
+/// Adds what the `restricted` Pod security profile demands. Other namespaces do not get it, since it breaks images that run as root
+/// or have setuid programs.
+pub fn restrict(pod: &mut Value) {
+    pod["spec"]["containers"][0]["securityContext"] = json!({
+        "runAsNonRoot": true,
+        "allowPrivilegeEscalation": false,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    });
+}
+
 /// Rounds a grace period up. It is never 0, which would be a forced deletion.
 pub fn grace_seconds(grace_ms: u64) -> u32 {
     u32::try_from(grace_ms.div_ceil(1000)).unwrap_or(u32::MAX).max(1)
@@ -243,6 +258,11 @@ fn security_context(user: &str) -> Result<Value, String> {
     if user.is_empty() {
         return Ok(json!({}));
     }
+    let user = if STOCK_USERS.contains(&user) {
+        STOCK_UID
+    } else {
+        user
+    };
     let (uid, gid) = user.split_once(':').unwrap_or((user, user));
     match (uid.parse::<u32>(), gid.parse::<u32>()) {
         (Ok(uid), Ok(gid)) => Ok(

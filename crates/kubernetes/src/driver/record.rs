@@ -72,6 +72,9 @@ pub struct Record {
     pub failure: Option<String>,
     /// Whether a third party has deleted the Pod.
     pub evicted: bool,
+    /// Whether the program that ran before on its volume has exited by itself.
+    #[serde(default)]
+    pub follows_exit: bool,
 }
 
 /// What the API server says about a start.
@@ -88,6 +91,13 @@ impl Record {
     /// Returns whether the start has, or may have, a Pod that has not ended.
     pub fn is_live(&self) -> bool {
         matches!(self.phase, Phase::Prepared | Phase::Launched)
+    }
+
+    /// Returns [`Record::follows_exit`] for the next start.
+    pub fn has_exited_by_itself(&self) -> bool {
+        let was_left_alone = self.stop_grace_seconds.is_none() && !self.evicted;
+        was_left_alone
+            && (self.phase == Phase::Ended || (self.phase == Phase::NotStarted && self.follows_exit))
     }
 
     /// Ends a live start.

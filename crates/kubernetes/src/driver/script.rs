@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
+pub use agent::shell::{MARKER, kill};
 use proto::driver::LaunchRequest;
 
 /// The directory below which a Pod's volumes are mounted.
 pub const ROOT: &str = "/holdfast";
-/// The variable that marks the processes of a command.
-pub const MARKER: &str = "HOLDFAST_COMMAND";
 /// What [`launch`] prints first if the program cannot be run.
 pub const CANNOT_RUN: &str = "cannot run";
 
@@ -36,8 +35,20 @@ fn is_identifier(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Replaces the shell by a command. Values are exported instead of passed to `env`, where `ps` would show them.
+/// Replaces the shell by a command without input.
 pub fn command(command: &[String], environment: &BTreeMap<String, String>, directory: &str) -> String {
+    format!("{} </dev/null", exec(command, environment, directory))
+}
+
+/// Returns a script that removes its own file and replaces the shell by a user's command. A terminal would echo a line that
+/// is sent to [`READER`].
+pub fn user_command(command: &agent::UserCommand) -> String {
+    let run = exec(&command.arguments, &command.environment, &command.directory);
+    format!("holdfast_nl='\n'\nrm -f \"$0\"\n{run}\n")
+}
+
+/// Replaces the shell by a command. Values are exported instead of passed to `env`, where `ps` would show them.
+fn exec(command: &[String], environment: &BTreeMap<String, String>, directory: &str) -> String {
     let mut exports = String::new();
     let mut others = String::new();
     for (name, value) in environment.iter().filter(|(name, _)| *name != MARKER) {
@@ -50,7 +61,7 @@ pub fn command(command: &[String], environment: &BTreeMap<String, String>, direc
     }
     let words: Vec<String> = command.iter().map(|word| quote(word)).collect();
     format!(
-        "{exports}cd {} && exec {others}{} </dev/null",
+        "{exports}cd {} && exec {others}{}",
         quote(directory),
         words.join(" ")
     )
@@ -88,18 +99,6 @@ pub fn launch(request: &LaunchRequest) -> (String, String) {
         write_file(&format!("{ROOT}/run/start"), start.len(), false)
     );
     (line, start)
-}
-
-/// Kills the processes whose marker starts with `prefix`, until two scans have found none. One scan can miss a
-/// process that is forking or executing a program.
-pub fn kill(prefix: &str) -> String {
-    format!(
-        "command -v grep >/dev/null || {{ echo the image has no grep; exit 127; }}; clean=; \
-         while [ \"$clean\" != 11 ]; do clean=1$clean; \
-         for file in $(grep -lF {} /proc/[0-9]*/environ 2>/dev/null); do \
-         clean=; file=${{file#/proc/}}; kill -9 \"${{file%/environ}}\" 2>/dev/null; done; done; true",
-        quote(&format!("{MARKER}={prefix}"))
-    )
 }
 
 /// The `preStop` hook that sends a signal other than the image's, and waits for the program to exit.

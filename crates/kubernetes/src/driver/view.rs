@@ -21,7 +21,8 @@ pub struct View {
     /// Whether the holder's deletion has been requested.
     pub is_deleted: bool,
     pub pod: Option<PodView>,
-    bytes: u64,
+    /// The size that a claim requests.
+    pub bytes: u64,
 }
 
 #[derive(Clone, Debug, Default)]

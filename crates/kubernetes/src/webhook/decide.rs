@@ -13,6 +13,9 @@ const OWN_PREFIX: &str = "holdfast.io/";
 /// The Kubernetes group of kubelets.
 const KUBELETS: &str = "system:nodes";
 
+/// The phase of a Pod that has never run, whose removal disrupts nothing.
+pub const PENDING: &str = "Pending";
+
 /// What a review needs next.
 #[derive(Debug, PartialEq)]
 pub enum Step {
@@ -39,6 +42,7 @@ pub fn begin(request: &Request, agent_users: &[String]) -> Step {
     };
     match (request.operation.as_str(), &request.old_object, &request.object) {
         ("DELETE", Some(old), _) if is_final_deletion(request, old) => IGNORE,
+        ("DELETE", Some(old), _) if action == "evict" && old.status.phase == PENDING => IGNORE,
         ("UPDATE", Some(old), Some(new)) if !is_disruptive(old, new) => IGNORE,
         ("DELETE" | "UPDATE", Some(old), _) => admit(request, &old.metadata, action),
         ("DELETE" | "UPDATE", None, _) => Step::Respond(Verdict::Denied(

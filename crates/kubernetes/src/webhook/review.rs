@@ -48,7 +48,14 @@ pub struct User {
 pub struct Object {
     pub metadata: ObjectMeta,
     pub spec: Spec,
+    pub status: ObjectStatus,
     pub delete_options: Option<DeleteOptions>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ObjectStatus {
+    pub phase: String,
 }
 
 /// The mutable fields of a Pod whose change stops a container.

@@ -12,7 +12,7 @@ use super::review::{Request, Verdict};
 /// The systems that a review consults.
 #[async_trait]
 pub trait Backend: Send + Sync {
-    /// Returns a Pod's metadata, or `None` if the Pod does not exist.
+    /// Returns a Pod's metadata, or `None` if the Pod does not exist or has never run.
     async fn pod(&self, namespace: &str, name: &str) -> Result<Option<ObjectMeta>, String>;
     /// Returns the guard's decision, or `None` if the service does not exist.
     async fn admit(&self, request: AdmitRequest) -> Result<Option<GuardDecision>, String>;
@@ -28,8 +28,11 @@ pub struct Clusters {
 impl Backend for Clusters {
     async fn pod(&self, namespace: &str, name: &str) -> Result<Option<ObjectMeta>, String> {
         let pods = kube::Api::<Pod>::namespaced(self.kubernetes.clone(), namespace);
-        let found = pods.get_metadata_opt(name).await.map_err(|error| chain(&error))?;
-        Ok(found.map(|pod| pod.metadata))
+        let found = pods.get_opt(name).await.map_err(|error| chain(&error))?;
+        let is_pending = |pod: &Pod| {
+            pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(decide::PENDING)
+        };
+        Ok(found.filter(|pod| !is_pending(pod)).map(|pod| pod.metadata))
     }
 
     async fn admit(&self, request: AdmitRequest) -> Result<Option<GuardDecision>, String> {

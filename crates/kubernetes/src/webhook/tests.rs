@@ -147,6 +147,14 @@ async fn deletions_and_evictions_name_the_instance_and_the_user() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pod_that_has_never_run_may_be_deleted() {
+    for (phase, is_guarded) in [("Pending", false), ("Running", true)] {
+        let pod = with(pod(), &["status", "phase"], json!(phase));
+        assert_eq!(asked(deletion(pod)).await.is_some(), is_guarded);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn dry_runs_take_no_permit() {
     for request in [
         with(deletion(pod()), &["dryRun"], json!(true)),

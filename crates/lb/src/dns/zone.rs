@@ -52,6 +52,10 @@ impl Zone {
         Ok(Zone { origin, proxy })
     }
 
+    pub fn origin(&self) -> &Name {
+        &self.origin
+    }
+
     /// Counts a response.
     pub fn record_response(&self, code: ResponseCode) {
         self.proxy.metrics.record_dns_response(match code {

@@ -27,6 +27,7 @@ mod namespaces;
 mod nodes;
 mod recovery;
 mod replicas;
+mod routes;
 mod sites;
 mod snapshots;
 
@@ -87,6 +88,8 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::SetReplication(request) => edit.set_replication(*request),
         Change::ChangeReplicas(request) => edit.change_replicas(request),
         Change::RemoveDestroyedNode(request) => edit.remove_destroyed_node(request),
+        Change::ClaimRoutes(request) => edit.claim_routes(request),
+        Change::AllowHostNames(request) => edit.allow_host_names(request),
         Change::PutSite(site) => edit.put_site(site),
         Change::SetSiteDraining(request) => edit.set_site_draining(request),
         Change::RemoveSite(request) => edit.remove_named(Kind::Site, "site", &request.name),
@@ -271,6 +274,7 @@ impl Edit<'_, '_> {
             name: records::DEFAULT_NAMESPACE.into(),
             settings,
             generation: 1,
+            ..Namespace::default()
         };
         self.put(Kind::NamespaceEntry, u64::from(id), &namespace)?;
         self.changed();

@@ -8,6 +8,7 @@ mod namespace_ids;
 mod node;
 mod read;
 mod replication;
+mod routes;
 mod site;
 mod slots;
 
@@ -33,6 +34,10 @@ pub use replication::{
     AddReplica, MoveReplica, Partition, RemoveReplica, Replica, ReplicaChange, ReplicaChanges, ReplicaStep,
     Replication, SetVoter,
 };
+pub use routes::{
+    AddressClaims, AllowHostNames, ClaimRoutes, HostNameConflict, RouteClaims, grant_routes,
+    host_name_conflict, is_host_name,
+};
 pub use site::{DeleteGuardPolicy, RemoveSite, SITE_LABEL, SetSiteDraining, Site};
 pub use slots::{Location, SlotMap, SlotRange};
 
@@ -47,6 +52,12 @@ pub struct Namespace {
     pub settings: Option<NamespaceSettings>,
     #[prost(uint64, tag = "4")]
     pub generation: u64,
+    /// For a service's key space, what it has claimed.
+    #[prost(message, optional, tag = "5")]
+    pub routes: Option<RouteClaims>,
+    /// For a namespace, the patterns of the host names that its services may claim.
+    #[prost(string, repeated, tag = "6")]
+    pub allowed_host_names: Vec<String>,
 }
 
 /// The namespace for clients that do not specify one. Every cluster has it.
@@ -150,7 +161,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
     )]
     pub change: Option<Change>,
 }
@@ -290,6 +301,12 @@ pub enum Change {
     /// Permanently removes a node, although it still holds replicas.
     #[prost(message, tag = "33")]
     RemoveDestroyedNode(NodeRef),
+    /// Replaces a service's claims by as much of the wanted ones as it can have.
+    #[prost(message, tag = "34")]
+    ClaimRoutes(ClaimRoutes),
+    /// Replaces the host names that a namespace's services may claim, and revokes their others.
+    #[prost(message, tag = "35")]
+    AllowHostNames(AllowHostNames),
 }
 
 /// See [`Change::DeleteNamespace`].

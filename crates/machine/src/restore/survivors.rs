@@ -40,6 +40,7 @@ pub fn reconcile_map(map: &mut ClusterMap, found: &[(Space, kv::Namespace)]) -> 
                 name,
                 settings: metadata.settings,
                 generation: 1,
+                ..Namespace::default()
             });
         }
     }

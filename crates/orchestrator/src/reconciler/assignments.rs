@@ -262,12 +262,17 @@ fn order(
 ) -> v1::Order {
     let instance = assignment.instance;
     let spec = assignment.spec;
+    let mut launch = spec.launch_for(instance.ordinal);
+    if launch.resolved_image.is_some() {
+        launch.to_mut().settings = launch.pinned_settings();
+    }
     v1::Order {
+        run: instance.run,
         instance: instance.id,
         incarnation: instance.incarnation,
         ordinal: instance.ordinal,
         version: assignment.version.number,
-        launch: Some(transcode(&*spec.launch_for(instance.ordinal))),
+        launch: Some(transcode(&*launch)),
         runs: assignment.should_run,
         restarts: assignment.restarts.map(transcode),
         volume: instance.volume,
@@ -284,7 +289,17 @@ fn order(
             .map(|next| v1::Prefetch {
                 version: instance.prefetch_version,
                 artifacts: next.launch.artifacts.iter().map(transcode).collect(),
-                container_settings: next.launch.container_settings().cloned().unwrap_or_default(),
+                container_settings: next
+                    .launch
+                    .image()
+                    .map(|_| next.launch.pinned_settings())
+                    .unwrap_or_default(),
+                container: next.launch.container.as_ref().map(transcode),
+                registry_secret: next
+                    .launch
+                    .registry_secret()
+                    .map(|secret| secret.name.clone())
+                    .unwrap_or_default(),
                 ports: next.launch.ports.iter().map(|port| port.name.clone()).collect(),
             }),
         stateful: is_kubernetes && spec.volume.is_some(),

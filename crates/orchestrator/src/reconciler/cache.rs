@@ -44,8 +44,7 @@ pub(super) struct ServiceCache {
     pub(super) limits: Option<planner::services::ServiceLimits>,
     /// The task that is writing a backup's manifest.
     pub(super) manifest: Option<JoinHandle<()>>,
-    /// The task that is taking the next step of a restore drill, and then waits until another is due.
-    pub(super) drill: Option<JoinHandle<()>>,
+    pub(super) errands: super::errands::Errands,
     /// The task that is finding out which rotated secrets the service may take.
     pub(super) accepted: Option<JoinHandle<Option<super::rotation::Accepted>>>,
 }
@@ -86,7 +85,7 @@ impl ServiceCache {
                     records,
                     revision,
                     manifest: self.manifest,
-                    drill: self.drill,
+                    errands: self.errands,
                     accepted: self.accepted,
                     ..ServiceCache::default()
                 }));

@@ -1,11 +1,10 @@
 //! Carries out restore drills. See [`service_machine::drill`].
 //!
 //! The leader of the drilled service creates the temporary one, watches it and records the result. The leader of the temporary
-//! service deletes it once the drill has ended, for whatever reason. Both read other partitions, so they work in a task that
-//! cannot hold up a pass, and each attempt starts from the records.
+//! service deletes it once the drill has ended, for whatever reason. Both read other partitions, so they are
+//! [errands](super::errands).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use auth::secrets::SecretId;
 use futures::future::BoxFuture;
@@ -22,13 +21,10 @@ use service_machine::{
 };
 
 use super::ReconcilerState;
-use super::cache::ServiceCache;
 use super::wire::transcode;
 use crate::service::{create_key_space, view};
 use crate::service_name;
 
-/// Time between two looks at a drill in progress.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failures of one hook or instance after which the drill has failed.
 const ATTEMPTS: u32 = 3;
 
@@ -39,30 +35,8 @@ pub type LatestBackup =
 /// What a drill has come to, and the text of its operation.
 type Outcome = (OperationState, String);
 
-/// Starts the next step of a drill, unless one is running.
-pub(super) fn advance(
-    core: &Arc<Core>,
-    state: &Arc<ReconcilerState>,
-    space: &KeySpace,
-    cache: &mut ServiceCache,
-) {
-    if cache.drill.as_ref().is_some_and(|task| !task.is_finished()) {
-        return;
-    }
-    let step = next_step(core, state, space, &cache.records);
-    cache.drill = step.map(|step| {
-        let space = space.clone();
-        tokio::spawn(async move {
-            if let Err(error) = step.await {
-                tracing::warn!(service = %space.name, %error, "failed to advance a restore drill; retrying");
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        })
-    });
-}
-
 /// Returns the work that is due for a service's drills, if there is any.
-fn next_step(
+pub(super) fn next_step(
     core: &Arc<Core>,
     state: &Arc<ReconcilerState>,
     space: &KeySpace,

@@ -31,7 +31,7 @@ use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::{Instance, Spec};
 use tokio::time::Instant;
 
-pub use connection::HostConnection;
+pub use connection::{HostConnection, PendingSession};
 pub use occupancy::Occupancy;
 pub use report::wire_action;
 use report::{ServiceReport, Usage};
@@ -40,6 +40,9 @@ use report::{ServiceReport, Usage};
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
 /// How long the other hosts of a site that was cut off have to follow the first one that returns.
 const SITE_RETURN_GRACE: Duration = Duration::from_secs(10);
+
+/// How long a host counts as silent once its driver fails. It exceeds any timeout, because the agent has waited already.
+const DRIVER_SILENCE_MS: u64 = u32::MAX as u64;
 
 /// This controller's view of the hosts.
 pub struct Hosts {
@@ -53,7 +56,7 @@ pub struct Hosts {
 struct HostState {
     /// The open connection, or the time when the host disconnected.
     connection: Result<Arc<HostConnection>, Instant>,
-    /// The first hello of the connection, with the latest utilisation.
+    /// The first hello of the connection, with the latest utilisation and drivers' errors.
     hello: v1::HostHello,
     connected_at: Instant,
     /// When it connected, if it was unreachable before.
@@ -192,12 +195,16 @@ impl Hosts {
         }
     }
 
-    /// Records that a message has arrived from a host, with the utilisation that it carries.
-    pub fn record_message(&self, host: u64, utilization: Option<v1::Utilization>) {
-        if let Some(state) = self.known.lock().get_mut(&host) {
-            state.last_message_at = Instant::now();
-            state.hello.utilization = utilization.or(state.hello.utilization);
-        }
+    /// Records that a message has arrived from a host. Returns whether it is a hello with other drivers' errors.
+    pub fn record_message(&self, host: u64, hello: Option<&v1::HostHello>) -> bool {
+        let mut hosts = self.known.lock();
+        let Some(state) = hosts.get_mut(&host) else {
+            return false;
+        };
+        state.last_message_at = Instant::now();
+        let Some(hello) = hello else { return false };
+        state.hello.utilization = hello.utilization.or(state.hello.utilization);
+        std::mem::replace(&mut state.hello.driver_errors, hello.driver_errors.clone()) != hello.driver_errors
     }
 
     /// Returns a host's status for `Sites.List`.
@@ -248,6 +255,14 @@ impl Hosts {
     pub fn observe_sites(&self, map: &ClusterMap, service: u32) -> BTreeMap<u64, ObservedHost> {
         let mut hosts = self.observe(&map.hosts, service);
         join_sites(&map.sites, &mut hosts);
+        // Only now, because failed engines do not mean that a site is cut off.
+        for host in hosts
+            .values_mut()
+            .filter(|host| !host.report.driver_error.is_empty())
+        {
+            host.unreachable = true;
+            host.silent_ms = host.silent_ms.max(DRIVER_SILENCE_MS);
+        }
         hosts
     }
 
@@ -322,6 +337,7 @@ impl Hosts {
             lacks_protocol_4: state.hello.protocol < 4,
             lacks_protocol_5: state.hello.protocol < 5,
             drivers: state.hello.drivers.clone(),
+            driver_errors: state.hello.driver_errors.clone(),
             ports: used.ports.keys().copied().collect(),
             free_devices: state.hello.devices.iter().map(free).collect(),
             report: report

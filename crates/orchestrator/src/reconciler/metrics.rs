@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use proto::v1;
 use service_machine::guard::{GuardEvent, GuardEventKind};
-use service_machine::{Desired, Health, Reconcile, ServiceRecords};
+use service_machine::{Desired, Health, ReasonKind, Reconcile, ServiceRecords};
 
 use super::hosts::Hosts;
 use crate::capacity::pending_instances;
@@ -32,6 +32,8 @@ struct Summary {
     has_entities: bool,
     has_components: bool,
     is_halted: bool,
+    /// For a task, what is wrong with it.
+    task: Option<ReasonKind>,
     /// The state of each open plan.
     plans: Vec<&'static str>,
     pending: Vec<v1::PendingInstances>,
@@ -94,11 +96,34 @@ impl ServiceMetrics {
             let count = summaries.values().filter(|found| found.health == health).count();
             page.sample("holdfast_services", &[("health", label)], count as f64);
         }
+        for (name, help, kind) in [
+            (
+                "holdfast_task_failed",
+                "Whether the task's last run has not succeeded",
+                ReasonKind::RunFailed,
+            ),
+            (
+                "holdfast_task_blocked",
+                "Whether an attempt on an unreachable host keeps the task from running",
+                ReasonKind::RunBlocked,
+            ),
+        ] {
+            page.describe(name, "gauge", help);
+            for (id, summary) in summaries.iter() {
+                if let Some((found, space)) = summary.task.zip(core.key_space_by_id(*id)) {
+                    page.sample(name, &[("name", &space.name)], f64::from(found == kind));
+                }
+            }
+        }
         let applications = summaries.iter().filter(|(_, summary)| summary.has_entities);
         let applications: Vec<u32> = applications.map(|(id, _)| *id).collect();
         let pending = summaries.values().flat_map(|summary| &summary.pending);
         capacity::write_pending(core, hosts, pending, page);
         capacity::write_idle(core, hosts, page);
+        let hellos = hosts.connected().into_iter().filter_map(|host| hosts.hello(host));
+        let failing = hellos.filter(|hello| !hello.driver_errors.is_empty()).count();
+        let help = "Hosts attached to this node whose driver cannot reach its engine";
+        page.gauge("holdfast_hosts_with_failing_driver", help, failing as f64);
         let stateful = summaries.iter().filter(|(_, summary)| summary.has_components);
         let stateful: Vec<u32> = stateful.map(|(id, _)| *id).collect();
         // Reading the groups must not hold up the reconcilers.
@@ -114,6 +139,10 @@ impl ServiceMetrics {
             health: records.service.status.health(),
             has_entities: records.spec().is_some_and(|spec| spec.entities.is_some()),
             has_components: !records.groups.is_empty(),
+            task: records
+                .spec()
+                .and_then(|spec| spec.task.as_ref())
+                .map(|_| records.service.status.reason_kind()),
             is_halted: records
                 .guard
                 .as_ref()

@@ -44,7 +44,7 @@ use types::injected_bug::{self, InjectedBug};
 use super::cache::ServiceCache;
 use super::hosts::RECONNECT_GRACE;
 use super::rotation::Accepted;
-use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, drill, guard, rotation};
+use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, guard, rotation};
 use crate::service_name;
 
 /// Timeout for committing a change. After it, the next pass plans again.
@@ -178,6 +178,12 @@ impl ReconcilePass<'_> {
             retry = Some(RETRY_DELAY);
         }
         let next = self.manage(cache).await?;
+        if cache
+            .errands
+            .advance(self.core, self.state, self.space, &cache.records)
+        {
+            retry = Some(RETRY_DELAY);
+        }
         Ok(next
             .into_iter()
             .chain(retry)
@@ -402,7 +408,6 @@ impl ReconcilePass<'_> {
             slot.manifest =
                 backup::finish(self.core, self.state, self.space, &slot.records, id).map(tokio::spawn);
         }
-        drill::advance(self.core, self.state, self.space, slot);
         if let Some(step) = plan.take_reconcile() {
             self.write(Change::Reconcile(Box::new(step.clone()))).await?;
             self.state.metrics.record(&slot.records, &step);
@@ -414,7 +419,7 @@ impl ReconcilePass<'_> {
             self.write(Change::StartBackup(Empty {})).await?;
         }
         let delay = self.next_pass(&slot.used_hosts, plan.wake_ms, now_ms);
-        let is_polling = plan.finished_backup.is_some() || slot.drill.is_some();
+        let is_polling = plan.finished_backup.is_some();
         Ok(if is_polling { delay.min(RETRY_DELAY) } else { delay })
     }
 

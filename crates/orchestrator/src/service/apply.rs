@@ -12,7 +12,7 @@ use types::epoch::AUTH_SINCE;
 
 use super::secret::recorded_principal;
 use super::write::{FirstAttempt, deleted_since};
-use super::{Service, allocated, guard, namespace_or_default, view};
+use super::{Service, allocated, guard, namespace_or_default, routing, view};
 use crate::reconciler::guard::policy_copy;
 use crate::reconciler::wire::transcode;
 
@@ -36,6 +36,12 @@ pub(super) async fn apply(
     };
     let before = current.as_ref().map(|(_, before)| before);
     service.pin_secrets(namespace, &mut spec, before).await?;
+    service.check_routes(namespace, &request.name, &spec).await?;
+    let desired: Option<Spec> = before.map(transcode);
+    let mut warnings = service
+        .resolve_images(namespace, &mut spec, desired.as_ref())
+        .await;
+    warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));
     let api_spec: v1::Spec = transcode(&spec);
     let apply = Apply {
         spec,
@@ -49,6 +55,7 @@ pub(super) async fn apply(
         rotation: String::new(),
     };
     let mut response = predicted_response(current.as_ref(), api_spec);
+    response.warnings = warnings;
     if request.dry_run {
         // Reapplying the current specification always succeeds, whatever the preconditions.
         if response.before != response.spec {
@@ -164,6 +171,7 @@ fn predicted_response(current: Option<&(v1::Service, v1::Spec)>, spec: v1::Spec)
         },
         spec: Some(spec),
         before,
+        warnings: Vec::new(),
     }
 }
 
@@ -232,7 +240,8 @@ pub(super) fn validated_spec(core: &node::Core, api_spec: v1::Spec) -> Result<Sp
     if !planner::Features::at(core.map().version()).local_restarts {
         spec.limit_restarts();
     }
-    let errors = spec.validate();
+    let mut errors = spec.validate();
+    errors.extend(spec.task.as_ref().and_then(|task| task.schedule().err()));
     if errors.is_empty() {
         return Ok(spec);
     }

@@ -43,11 +43,13 @@ fn depends_on(records: &ServiceRecords, secret: &str) -> bool {
         .chain([service.version, status.last_good])
         .collect();
     let mut versions = numbers.into_iter().filter_map(|number| records.version(number));
-    versions.any(|version| version.spec.secrets().any(|used| used.name == secret))
+    let mut parts = records.spec().into_iter().flat_map(Spec::programs);
+    parts.any(|part| part.traffic.certificate == secret)
+        || versions.any(|version| version.spec.secrets().any(|used| used.name == secret))
 }
 
 impl Service {
-    async fn namespace_id(&self, namespace: &str) -> Result<u32, ServerError> {
+    pub(super) async fn namespace_id(&self, namespace: &str) -> Result<u32, ServerError> {
         if namespace.contains('/') {
             let text = "the name of a namespace must not contain `/`".to_owned();
             return Err(ServerError::Invalid { text });
@@ -87,8 +89,8 @@ impl Service {
                 .find(|stored| kept.get(name) == Some(&stored.version));
             let chosen = same.or(versions.last()).ok_or_else(|| ServerError::Invalid {
                 text: format!(
-                    "secrets.{}: secret {name} not found; create it with `holdfast secret set {namespace}/{name}`",
-                    secret.variable
+                    "{}: secret {name} not found; create it with `holdfast secret set {namespace}/{name}`",
+                    secret.field()
                 ),
             })?;
             secret.version = chosen.version;
@@ -168,6 +170,11 @@ impl Service {
             let spec: Spec = transcode(&spec?);
             Some(spec.part(&instance.component)?.launch.secrets.clone())
         };
+        if request.prefetch {
+            let next = references(view::read_spec(core, &space, request.version).await?);
+            let next = next.filter(|_| request.version == instance.prefetch_version);
+            return Ok(next.map(|all| all.into_iter().filter(|secret| secret.registry).collect()));
+        }
         let assigned = references(view::read_spec(core, &space, instance.version).await?);
         if request.version == instance.version {
             return Ok(assigned);

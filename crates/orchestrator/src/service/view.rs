@@ -26,8 +26,9 @@ use watch::stream;
 use watch::stream::{CreateWatch, StreamOptions, StreamRequest};
 
 use super::listing::{self, Completeness};
-use super::service_not_found;
+use super::{routing, service_not_found};
 use crate::is_service;
+use crate::reconciler::wire::transcode;
 use crate::service_name;
 
 /// Services read concurrently for a list.
@@ -148,7 +149,7 @@ pub(crate) fn now_ms(core: &Core, space: &KeySpace) -> u64 {
     machine::record::ownership::clock_ms(&*view, space.slot, partition_ms).unwrap_or(partition_ms)
 }
 
-/// Reads a service's records at one revision, in the state machine's types, without operations and load.
+/// Reads a service's records at one revision, in the state machine's types, without the load.
 pub(crate) async fn read_records(core: &Core, space: &KeySpace) -> Result<ServiceRecords, ServerError> {
     let all = (Bytes::from_static(ALL_KEYS), Bytes::from_static(ALL_KEYS));
     let mut records = ServiceRecords::default();
@@ -157,6 +158,7 @@ pub(crate) async fn read_records(core: &Core, space: &KeySpace) -> Result<Servic
             SERVICE => records.service = decode(space, kv.value)?,
             b"version" => records.versions.push(decode(space, kv.value)?),
             b"instance" => records.instances.push(decode(space, kv.value)?),
+            b"operation" => records.operations.push(decode(space, kv.value)?),
             b"volume" => records.volumes.push(decode(space, kv.value)?),
             GUARD => records.guard = Some(decode(space, kv.value)?),
             b"change" => records.plans.push(decode(space, kv.value)?),
@@ -221,6 +223,12 @@ pub(super) async fn read_view(core: &Core, space: &KeySpace) -> Result<v1::Servi
     view.remedy = remedy(space, service);
     let version = view.versions.iter().find(|version| version.number == current);
     view.spec = version.and_then(|version| version.spec.clone());
+    if let Some(spec) = view.spec.as_ref().map(transcode) {
+        let map = core.map();
+        view.conflicts = routing::host_name_conflicts(&map, &space.name, &spec);
+        view.conflicts
+            .extend(routing::address_conflicts(&map, &space.name, &spec));
+    }
     Ok(view)
 }
 

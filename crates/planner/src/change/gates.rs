@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use service_machine::change::{CANARY_TRACK, ChangePlan, PlanState};
 use service_machine::policy::{Wave, WaveKind};
 use service_machine::workload::PRIMARY;
-use service_machine::{Desired, Instance, InstanceIntent, InstanceState, instance_name};
+use service_machine::{Desired, Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
 
 use super::Changes;
 use super::track::{Source, Track};
@@ -36,6 +36,10 @@ pub(crate) struct Gates {
     pub(crate) awaits_traffic: bool,
     /// How the target has violated the gate on traffic.
     pub(crate) bad_traffic: Option<String>,
+    /// Set until the task in `before_update` has succeeded.
+    pub(crate) prerequisite: Option<Reason>,
+    /// How that task has failed.
+    pub(crate) failed_task: Option<String>,
     pub(crate) approval: Option<Reason>,
     /// What else keeps a gate from passing by itself.
     pub(crate) obstacle: Option<Reason>,
@@ -48,6 +52,26 @@ pub(crate) struct Gates {
     pub(super) baking: Option<String>,
     /// The name of a wave that is running.
     pub(super) running: Option<String>,
+}
+
+impl Gates {
+    /// Adds the gate before the first wave, which a service needs even if it has nothing to replace.
+    pub(crate) fn with_prerequisite(self, all: &ServiceRecords) -> Gates {
+        let Some(task) = all.awaited_task() else {
+            return self;
+        };
+        let run = all.service.prerequisite.as_ref();
+        let run = run.filter(|run| run.version == all.service.version);
+        Gates {
+            have_passed: false,
+            failed_task: run.filter(|run| run.failed).map(|run| run.text.clone()),
+            prerequisite: Some(Reason::Prerequisite {
+                task: task.to_owned(),
+                progress: run.map(|run| run.text.clone()).unwrap_or_default(),
+            }),
+            ..self
+        }
+    }
 }
 
 /// What the instances of the open waves show.

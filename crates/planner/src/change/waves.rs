@@ -38,6 +38,8 @@ pub(super) struct Waves<'a> {
     pub(super) spares_most: bool,
     /// Whether its instances take the target without a restart.
     pub(super) reloads: bool,
+    /// Whether that reload brings only other secrets.
+    pub(super) reloads_secrets: bool,
     /// See [`crate::change::Holds::is_partial`].
     pub(super) is_partial: bool,
     /// The number of members that it should have.
@@ -82,6 +84,13 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
             .filter(|_| has_waves)
             .map_or(&[][..], |rules| &rules.waves);
         let earlier = spec.predecessors(name);
+        let holds_for_old_versions = |condition: &dyn Fn(&Spec) -> bool| {
+            [plan.from.version, base_version(all, plan)]
+                .iter()
+                .all(|version| all.part(*version, name).is_some_and(condition))
+        };
+        let reloads =
+            plan.from.restarts == plan.to.restarts && holds_for_old_versions(&|old| !part.restarts_any(old));
         let mut waves = Waves {
             name,
             part,
@@ -98,13 +107,8 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
             },
             is_gated,
             spares_most,
-            reloads: plan.from.restarts == plan.to.restarts
-                && [plan.from.version, base_version(all, plan)]
-                    .iter()
-                    .all(|version| {
-                        all.part(*version, name)
-                            .is_some_and(|old| !part.restarts_any(old))
-                    }),
+            reloads,
+            reloads_secrets: reloads && holds_for_old_versions(&|old| part.changes_only_secrets(old)),
             is_minor: is_gated && is_minor(all, spec, name),
             is_partial: false,
             desired: (total as usize).saturating_sub(unaffected),
@@ -312,7 +316,8 @@ impl<'a> Waves<'a> {
                 let waits_for_replicas =
                     member.is_primary && (is_demoting || (member.is_ready() && !are_replicas_done));
                 member.is_held |= !member.has_started() && (waits_for_turn || waits_for_replicas);
-                are_replicas_done &= member.has_finished() || (skips_later && !member.is_exposed);
+                are_replicas_done &=
+                    member.is_done(self.reloads_secrets) || (skips_later && !member.is_exposed);
             }
         }
     }

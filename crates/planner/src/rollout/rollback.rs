@@ -25,7 +25,9 @@ pub(super) fn decide(
     let is_cancelled = all.operations.iter().any(|operation| {
         operation.id == rollout.operation && operation.state() == OperationState::Cancelling
     });
-    let failure = instance_failures(snapshot, stable, rollout).or(gates.bad_traffic.clone());
+    let failure = instance_failures(snapshot, stable, rollout)
+        .or(gates.bad_traffic.clone())
+        .or(gates.failed_task.clone());
     let Some(failure) = is_cancelled.then(|| "cancelled".to_owned()).or(failure) else {
         return;
     };
@@ -173,8 +175,8 @@ fn check(
         .instances
         .iter()
         .any(|instance| instance.prefetch_version == all.service.version);
-    let is_untouched =
-        (is_downloading || failed_validation(all).is_some()) && all.instances.iter().all(has_stable_program);
+    let is_untouched = (is_downloading || failed_validation(all).is_some() || all.awaited_task().is_some())
+        && all.instances.iter().all(has_stable_program);
     if !keeps_volumes(
         spec,
         combined.as_ref().unwrap_or(stable),

@@ -77,6 +77,13 @@ impl<'a> Context<'a> {
             .is_some_and(ObservedHost::is_reachable)
     }
 
+    /// Why a host cannot tell what has become of the service's instances, although its agent is heard from.
+    pub(super) fn driver_error(&self, host: u64) -> Option<String> {
+        let observed = self.input.hosts.get(&host)?;
+        let error = &observed.report.driver_error;
+        (!error.is_empty()).then(|| format!("host {}: {error}", observed.name))
+    }
+
     /// Whether the instance has the desired version and restart count.
     pub(super) fn is_current(&self, instance: &Instance) -> bool {
         let service = &self.input.records.service;

@@ -24,6 +24,8 @@ pub(super) enum Obstacle<'a> {
     Labels,
     LegacyAgent,
     Driver(&'a str),
+    /// With the driver's error.
+    DriverFailing(String),
     Neighbor(&'a str),
     AntiAffinity(&'a str),
     SiteMaximum,
@@ -57,6 +59,9 @@ impl Obstacle<'_> {
                 "the agents of the suitable hosts are too old for this service; upgrade them".to_owned()
             }
             Obstacle::Driver(name) => format!("no suitable host has the driver {name:?}"),
+            Obstacle::DriverFailing(error) => {
+                format!("the driver is failing on every suitable host: {error}")
+            }
             Obstacle::AntiAffinity(label) => {
                 format!("anti-affinity: every suitable {label} already has an instance")
             }
@@ -81,6 +86,7 @@ impl Obstacle<'_> {
                 "a Kubernetes cluster, and the service has no `kubernetes.image`".to_owned()
             }
             Obstacle::Driver(name) => format!("lacks the driver {name:?}"),
+            Obstacle::DriverFailing(error) => error.clone(),
             Obstacle::Neighbor(name) => format!("runs service {name}, which is in `separate_from`"),
             Obstacle::AntiAffinity(label) if *label != BY_HOST && !host.labels.contains_key(*label) => {
                 format!("anti-affinity: lacks the label {label:?}")
@@ -159,7 +165,7 @@ impl ObservedHost {
     pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
         (self.legacy && launch.has_newer_fields())
             || (self.ignores_secrets && !launch.secrets.is_empty())
-            || (self.lacks_protocol_5 && launch.reloads_secrets())
+            || (self.lacks_protocol_5 && (launch.reloads_secrets() || launch.has_container_options()))
             || (self.lacks_protocol_4
                 && (!launch.artifacts.is_empty()
                     || launch.on_disconnect.is_some()
@@ -275,7 +281,9 @@ impl Constraints<'_> {
             None => self.shares.is_empty() || self.share(host).is_some(),
         };
         let mut separate = placement.separate_from.iter();
-        if !host.is_reachable() || host.draining || self.stuck.contains(&id) {
+        if let Some(error) = host.driver_errors.get(&self.launch.driver) {
+            Some(Obstacle::DriverFailing(error.clone()))
+        } else if !host.is_reachable() || host.draining || self.stuck.contains(&id) {
             Some(Obstacle::Unavailable)
         } else if !is_in_site {
             Some(Obstacle::Site(self.site))

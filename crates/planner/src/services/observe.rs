@@ -1,6 +1,7 @@
 //! Turns host reports and timeouts into instance state transitions.
 
-use service_machine::defaults::{DRAIN_MS, SHORT_DRAIN_MS};
+use service_machine::defaults::{DRAIN_MS, READY_DEADLINE_MS, SHORT_DRAIN_MS, UNREADY_TIMEOUT_MS};
+use service_machine::spec::Probe;
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Spec, truncate_text};
 
 use super::restarts::{count_failure, record_host_failure, schedule_restart};
@@ -37,7 +38,7 @@ pub(super) fn observe(context: &Context<'_>, draft: &mut Draft<'_>) {
 
 /// Marks an instance as lost once its host has been unreachable for the grace period, so that it is
 /// replaced, or waits for its host if it is pinned. Until then the instance keeps its state.
-fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let instance = &draft.instances[&id];
     let may_run = instance.may_run();
     if !may_run && !instance.has_pinned_data() {
@@ -69,10 +70,10 @@ fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
         return;
     }
     if !is_known || draft.has_elapsed(unreachable_since_ms, context.spec.placement.host_grace_ms) {
-        let text = if draft.instances[&id].has_pinned_data() {
-            place::waiting_for_volume(context, host)
-        } else {
-            format!("host {host} is unreachable")
+        let text = match context.driver_error(host) {
+            Some(error) => error,
+            None if draft.instances[&id].has_pinned_data() => place::waiting_for_volume(context, host),
+            None => format!("host {host} is unreachable"),
         };
         let cause = match state {
             InstanceState::Terminating => draft.instances[&id].cause(),
@@ -91,7 +92,7 @@ fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
 }
 
 /// Keeps an instance's site, node and zone current. A host can join a site, and a Pod gets its node after its start.
-fn observe_location(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
+pub(super) fn observe_location(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let Some(host) = context
         .input
         .hosts
@@ -267,11 +268,17 @@ fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instan
         .records
         .version(instance.version)
         .map_or(context.spec, |version| &version.spec);
+    let health_check = spec.follows_image_health().then(|| Probe {
+        deadline_ms: READY_DEADLINE_MS,
+        unready_timeout_ms: UNREADY_TIMEOUT_MS,
+        ..Probe::default()
+    });
     // A probe is failing only as long as its host says so.
     let probe = spec
         .launch
         .probe
         .as_ref()
+        .or(health_check.as_ref())
         .filter(|_| election::live(context, draft, id).is_some());
     match instance.state() {
         Draining => {

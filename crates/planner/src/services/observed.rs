@@ -37,10 +37,12 @@ pub struct ObservedHost {
     pub ignores_secrets: bool,
     /// The agent would start an instance without its artifacts or its lease, and does not check primaries.
     pub lacks_protocol_4: bool,
-    /// The agent reloads no secrets, and rejects a role probe that reports a data version.
+    /// The agent reloads no secrets, ignores a container's options, and rejects a role probe that reports a data version.
     pub lacks_protocol_5: bool,
     /// Names of its drivers; empty if unknown.
     pub drivers: Vec<String>,
+    /// Why a driver cannot reach its engine, by name.
+    pub driver_errors: BTreeMap<String, String>,
     /// Fixed ports in use, across all services.
     pub ports: BTreeSet<u32>,
     /// Unused devices by kind.
@@ -203,6 +205,8 @@ pub struct HostReport {
     pub directories: BTreeMap<u64, ObservedDirectory>,
     /// The directories that the host was instructed to erase and that no longer exist.
     pub erased: BTreeSet<u64>,
+    /// Why the driver of one of the instances cannot reach its engine. The host then counts as unreachable.
+    pub driver_error: String,
 }
 
 /// A data directory on a host.
@@ -352,6 +356,7 @@ impl HostReport {
         let mut instances = self.instances.iter().zip(&previous.instances);
         (self.instances.len(), &self.directories, &self.erased)
             == (previous.instances.len(), &previous.directories, &previous.erased)
+            && self.driver_error == previous.driver_error
             && instances.all(|((id, new), (old_id, old))| id == old_id && new.has_only_advanced(old))
     }
 }

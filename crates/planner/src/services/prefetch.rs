@@ -13,8 +13,7 @@ pub(super) fn has_artifacts(context: &Context<'_>, draft: &mut Draft<'_>, id: u6
     let own = context.launch_of(instance);
     let host = context.input.hosts.get(&instance.host);
     let mut needed = context.spec.launch.artifacts.iter();
-    let container = context.spec.launch.container_settings();
-    let has_container = container.is_none() || container == own.container_settings();
+    let has_container = context.spec.launch.has_container_of(&own);
     if instance.state() != InstanceState::Ready
         || (has_container && needed.all(|artifact| own.artifacts.contains(artifact)))
         || host.is_none_or(|host| host.lacks_protocol_4 || host.is_kubernetes())

@@ -49,10 +49,7 @@ pub(super) fn observe_reloads(context: &Context<'_>, draft: &mut Draft<'_>) {
 /// Whether a reload brings only other secrets. A new member may be unready just because the primary lacks its password.
 fn changes_only_secrets(context: &Context<'_>, instance: &Instance) -> bool {
     let old = context.input.records.version(instance.version);
-    old.is_some_and(|old| {
-        old.spec.launch.secrets != context.spec.launch.secrets
-            && (&old.spec.files, &old.spec.hooks) == (&context.spec.files, &context.spec.hooks)
-    })
+    old.is_some_and(|old| context.spec.changes_only_secrets(&old.spec))
 }
 
 /// Gives the desired version to the first of `stale` once the previous instance has applied it, and in a rollback to all.

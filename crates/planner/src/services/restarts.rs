@@ -26,7 +26,7 @@ pub(super) fn local_policy<'a>(
             instance.state(),
             InstanceState::Draining | InstanceState::Quarantined
         );
-    (is_wanted && !may_be_quarantined).then_some(&spec.restarts)
+    (is_wanted && !may_be_quarantined && spec.task.is_none()).then_some(&spec.restarts)
 }
 
 /// Records the incarnations that agents have started. It precedes the election, which must not trust them.

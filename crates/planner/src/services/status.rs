@@ -91,7 +91,15 @@ pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permi
         .filter(|instance| {
             !is_rollback || context.is_current(instance) || instance.state() == InstanceState::Lost
         });
-    let mut problems: Vec<Reason> = hook_error.into_iter().chain(draft.blocked.clone()).collect();
+    let driver_error = draft.holders().find_map(|instance| {
+        let error = context.driver_error(instance.host)?;
+        Some(of_instance(instance, ReasonKind::HostUnreachable, &error))
+    });
+    let mut problems: Vec<Reason> = hook_error
+        .into_iter()
+        .chain(draft.blocked.clone())
+        .chain(driver_error)
+        .collect();
     if problems.is_empty() {
         problems.extend(
             instances.find_map(|instance| Some(of_instance(instance, problem_of(instance)?, &instance.text))),

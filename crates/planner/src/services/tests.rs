@@ -18,6 +18,7 @@ mod scene;
 mod sites;
 mod status;
 mod stops;
+mod tasks;
 mod traffic;
 mod unknown;
 mod updates;

@@ -31,7 +31,8 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
     let target = context.input.records.service.version;
     let is_too_old = |host: &ObservedHost| {
         (host.lacks_protocol_4 && context.spec.launch.origin.is_some())
-            || (host.lacks_protocol_5 && context.spec.has_database_fields())
+            || (host.lacks_protocol_5
+                && (context.spec.has_database_fields() || context.spec.launch.has_container_options()))
     };
     // Such an agent could not start the target after it has stopped the instance.
     let outdated = draft.holders().find(|instance| {
@@ -42,7 +43,7 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
         draft.blocked.get_or_insert(Reason::Instance {
             name,
             kind: ReasonKind::NoCapacity,
-            text: "not updated, because its agent is too old for recipes; upgrade it".to_owned(),
+            text: "not updated, because its agent is too old for this service; upgrade it".to_owned(),
         });
         return false;
     }

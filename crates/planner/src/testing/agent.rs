@@ -148,6 +148,7 @@ impl Agent {
             instances: instances.collect(),
             directories: self.directories.clone(),
             erased: self.erased.clone(),
+            ..HostReport::default()
         }
     }
 }

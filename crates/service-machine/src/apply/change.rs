@@ -39,7 +39,7 @@ impl Edit<'_, '_> {
             _ => self.desired_spec()?,
         };
         let plans = self.plans()?;
-        if is_deleted || new.external {
+        if is_deleted || new.external || new.task.is_some() {
             let reason = if is_deleted {
                 "the service was deleted"
             } else {

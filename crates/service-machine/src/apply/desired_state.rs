@@ -53,6 +53,7 @@ impl Edit<'_, '_> {
             return Err(refusal(RefusalKind::Invalid, error.to_string()).into());
         }
         if self.stored.is_some() {
+            self.check_same_kind(spec)?;
             self.check_change(spec, self.service.scaled, false)?;
         }
         let bytes = prost::Message::encoded_len(spec) as u64;

@@ -300,8 +300,10 @@ impl Edit<'_, '_> {
             .permit
             .take()
             .filter(|permit| permit.incarnation == existing.incarnation);
-        let is_voluntary = next.state() == Draining
+        let is_stopped = next.state() == Draining
             || (next.state() == Terminating && matches!(next.cause(), Cause::None | Cause::Requested));
+        // The attempt of a task serves nobody.
+        let is_voluntary = is_stopped && existing.run == 0;
         if !existing.has_permit()
             && (asked.is_some()
                 || (existing.state() == Ready && is_voluntary && self.gets_traffic(existing)?))

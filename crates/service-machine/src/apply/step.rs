@@ -45,6 +45,8 @@ impl Edit<'_, '_> {
             self.service.restore_epoch = request.restore_epoch;
             // Epoch 0 means that this is the first claim, so there are no earlier ids to jump past.
             if known_epoch != 0 {
+                // The runs that were due since the snapshot may have happened.
+                self.service.status.scheduled_wall_ms = 0;
                 self.service.last.jump(RestoreJump {
                     from: known_epoch,
                     to: request.restore_epoch,

@@ -2,8 +2,8 @@
 
 use types::ClusterVersion;
 use types::epoch::{
-    AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE,
-    VOLUMES_SINCE,
+    APPLICATIONS_SINCE, AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, ROLLOUTS_SINCE,
+    SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE,
 };
 
 use super::{Change, GroupStep, ServiceCommand, SetPolicies, Step};
@@ -14,6 +14,9 @@ impl ServiceCommand {
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
         if self.change.as_ref().is_some_and(Change::has_database_fields) {
             return DATABASE_OPERATIONS_SINCE;
+        }
+        if self.change.as_ref().is_some_and(Change::has_application_fields) {
+            return APPLICATIONS_SINCE;
         }
         let copied = self
             .policies
@@ -50,6 +53,24 @@ impl ServiceCommand {
 }
 
 impl Change {
+    /// Whether controllers before [`APPLICATIONS_SINCE`] would not know the change, or would drop one of its fields.
+    fn has_application_fields(&self) -> bool {
+        let in_step = |step: &Step| {
+            step.instances.iter().any(|instance| instance.run != 0)
+                || step
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.scheduled_wall_ms != 0)
+        };
+        match self {
+            Change::Apply(apply) => apply.spec.has_application_fields(),
+            Change::Step(step) => in_step(step),
+            Change::Reconcile(request) => in_step(&request.step),
+            Change::StartRun(_) | Change::SetPrerequisite(_) => true,
+            _ => false,
+        }
+    }
+
     /// Whether controllers before [`DATABASE_OPERATIONS_SINCE`] would not know the change, or would drop one of its fields.
     fn has_database_fields(&self) -> bool {
         match self {

@@ -320,7 +320,7 @@ impl Spec {
         errors.at_most(self.launch.secrets.len(), limits::SECRET_REFS, "secrets");
         let overridden = self.overrides.iter().flat_map(|entry| entry.environment.keys());
         let mut variables: BTreeSet<&String> = self.launch.environment.keys().chain(overridden).collect();
-        for secret in &self.launch.secrets {
+        for secret in self.launch.secrets.iter().filter(|secret| !secret.registry) {
             let variable = &secret.variable;
             let field = format!("secrets.{}", secret.variable);
             // A member of an entity application needs credentials, which no agent sets.

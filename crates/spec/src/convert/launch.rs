@@ -2,7 +2,7 @@
 
 use super::{ms, some, time};
 use crate::FieldError;
-use crate::file::{File, OnDisconnect, Ordered, Origin, Override, Readiness, Resources, Secret};
+use crate::file::{Container, File, OnDisconnect, Ordered, Origin, Override, Readiness, Resources, Secret};
 use crate::units::{Cpus, Millis, Size};
 use holdfast_api::v1;
 use holdfast_api::v1::probe::Ask as ProbeAction;
@@ -22,7 +22,9 @@ impl File {
         let artifacts = self.artifacts.take().unwrap_or_default().into_iter();
         // Spelling out the default must not replace the instances.
         let stop_signal = self.stop_signal.take().filter(|signal| signal != "SIGTERM");
-        Ok(v1::Launch {
+        let mut launch = v1::Launch {
+            container: None,
+            resolved_image: None,
             artifacts: artifacts.map(Into::into).collect(),
             origin: self
                 .origin
@@ -56,7 +58,11 @@ impl File {
             secrets: secrets
                 .map(|(variable, secret)| secret.into_api(variable))
                 .collect(),
-        })
+        };
+        if let Some(container) = self.container.take() {
+            container.add_to(&mut launch);
+        }
+        Ok(launch)
     }
 
     /// Replaces `image` by the driver and the setting that it stands for.
@@ -78,11 +84,13 @@ impl File {
         }
     }
 
-    pub(super) fn with_launch(self, launch: v1::Launch) -> File {
+    pub(super) fn with_launch(self, mut launch: v1::Launch) -> File {
+        let container = Container::take_from(&mut launch);
         let ports = launch.ports.into_iter().map(|port| (port.name, port.port));
         let setup = launch.setup.unwrap_or_default();
         let limits = launch.limits.unwrap_or_default();
         File {
+            container,
             driver: some(launch.driver),
             origin: launch
                 .origin

@@ -8,8 +8,9 @@ use crate::units::Millis;
 use holdfast_api::v1;
 
 /// The fields that apply to a service as a whole, and never to a component.
-const SERVICE_FIELDS: [&str; 10] = [
+const SERVICE_FIELDS: [&str; 11] = [
     "name",
+    "before_update",
     "namespace",
     "external",
     "downtime",

@@ -28,6 +28,7 @@ impl Secret {
             file: self.file,
             reload: self.reload,
             version: 0,
+            registry: false,
         }
     }
 

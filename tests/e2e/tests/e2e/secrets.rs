@@ -118,6 +118,7 @@ async fn check_isolation(cluster: &Cluster, other: &Client, view: &v1::ServiceVi
         instance: view.instances[0].id,
         version,
         host: host.into(),
+        prefetch: false,
     };
     let values = own.resolve_secrets(request("host-1", 2)).await?;
     assert_eq!(values.keys().collect::<Vec<_>>(), ["key", "password"]);

@@ -123,7 +123,11 @@ impl FakeDriver {
         Process {
             start: Some(*start),
             state: state.into(),
-            text: format!("instance state: {state:?}"),
+            text: match state {
+                // Every third attempt of a task fails.
+                State::Ended => format!("exit status: {}", u8::from(start.instance.is_multiple_of(3))),
+                _ => format!("instance state: {state:?}"),
+            },
             idle: None,
             sandbox: None,
         }

@@ -1,21 +1,39 @@
 //! Downloads the artifacts and the image of an instance's next version, while the instance keeps running.
 
-use proto::v1::{Prefetch, PrefetchStatus};
+use proto::v1::{Prefetch, PrefetchStatus, ResolveSecretsRequest};
 use tokio::time::sleep;
 use types::limits::SERVICE_TEXT_BYTES;
 
 use super::{Job, Setups, Work};
 use crate::agent::RETRY_DELAY;
+use crate::agent::secrets::is_transient;
 use crate::agent::state::{HostState, InstanceView};
 use crate::cancel::Cancellation;
 use crate::disk::PrepareError;
-use crate::docker;
+use crate::secrets::SecretStore;
 
 /// Returns the download that a service's assignments ask for. That of the newest version wins.
 pub fn requested_prefetch(state: &HostState, space: u32) -> Option<&Prefetch> {
     let instances = state.services.get(space)?.instances.values();
     let requests = instances.filter_map(|instance| instance.assignment.as_ref()?.prefetch.as_ref());
     requests.max_by_key(|prefetch| prefetch.version)
+}
+
+/// Waits for a controller, whose absence is no fault of the version.
+async fn registry_secret(
+    secrets: &SecretStore,
+    request: Option<ResolveSecretsRequest>,
+) -> Result<Vec<u8>, String> {
+    let Some(request) = request else {
+        return Ok(Vec::new());
+    };
+    loop {
+        match secrets.fetch(request.clone()).await {
+            Ok(values) => return Ok(values.into_values().next().unwrap_or_default()),
+            Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+            Err(error) => return Err(format!("cannot get the registry secret: {error}")),
+        }
+    }
 }
 
 impl Setups {
@@ -41,13 +59,19 @@ impl Setups {
         let artifacts = self.artifacts.clone();
         let cache = self.host.store.templates(space).artifacts();
         let next = prefetch.clone();
-        let socket = self.host.config.docker.clone();
+        let docker = self.host.docker.clone();
+        let secrets = self.secrets.clone();
+        let request = self.registry_secret_request(state, space, &next);
         let download = async move {
             cancellation
                 .run(sleep(RETRY_DELAY * failures.unwrap_or(0).min(30)))
                 .await?;
-            if let Some(socket) = socket.filter(|_| !next.container_settings.is_empty()) {
-                let pull = docker::prefetch(&socket, &next.container_settings, &next.ports);
+            if let Some(docker) = docker.filter(|_| !next.container_settings.is_empty()) {
+                let pull = async {
+                    docker
+                        .prefetch(&next, &registry_secret(&secrets, request).await?)
+                        .await
+                };
                 cancellation.run(pull).await?.map_err(PrepareError::Failed)?;
             }
             artifacts.prefetch(&next.artifacts, &cache, &cancellation).await
@@ -58,6 +82,30 @@ impl Setups {
             _task: self.spawn_job(space, download),
         };
         self.jobs.insert(space, job);
+    }
+
+    fn registry_secret_request(
+        &self,
+        state: &HostState,
+        space: u32,
+        next: &Prefetch,
+    ) -> Option<ResolveSecretsRequest> {
+        let asks = |instance: &InstanceView<'_>| {
+            let order = instance.record.assignment.as_ref();
+            order.is_some_and(|order| order.prefetch.as_ref() == Some(next))
+        };
+        let instance = state
+            .instances(space)
+            .find(asks)
+            .filter(|_| !next.registry_secret.is_empty())?;
+        Some(ResolveSecretsRequest {
+            namespace: instance.service.namespace.clone(),
+            name: instance.service.name.clone(),
+            instance: instance.key.1,
+            version: next.version,
+            host: self.host.config.name.clone(),
+            prefetch: true,
+        })
     }
 
     pub(super) fn finish_prefetch(

@@ -40,6 +40,7 @@ pub(super) async fn host_page(context: Context, Path(id): Path<String>) -> PageR
         ("Site", fleet.site_cell(host)),
         ("Labels", tags(&host.labels)),
         ("Devices", tags(&host.devices)),
+        ("Drivers", drivers(host)),
     ];
     let used = [
         ("CPU", utilisation(&[host], |used| used.cpu_percent)),
@@ -52,6 +53,9 @@ pub(super) async fn host_page(context: Context, Path(id): Path<String>) -> PageR
             @if host.controllers == 0 {
                 (ui::notice(Tone::Bad, "Its agent is connected to no controller. The figures are those that it last reported."))
             }
+            @for (driver, error) in &host.driver_errors {
+                (ui::notice(Tone::Bad, format!("Driver {driver} takes no instances, and its own are unknown: {error}")))
+            }
             @if host.leaving { (draining(host.instances, &undrain)) }
         }
         (stats(ui::stat("Controllers", host.controllers, "that its agent is connected to"), &[host]))
@@ -62,6 +66,17 @@ pub(super) async fn host_page(context: Context, Path(id): Path<String>) -> PageR
     let toolbar = html! { (ui::badge(tone, state)) @if !host.leaving { (drain) } };
     let page = Page::new(format!("Host {}", host.name), body).toolbar(toolbar);
     Ok(page.parent("Hosts and sites", Link::new(&["hosts"])))
+}
+
+fn drivers(host: &v1::Host) -> Markup {
+    let tone = |name| {
+        if host.driver_errors.contains_key(name) {
+            Tone::Bad
+        } else {
+            Tone::Good
+        }
+    };
+    html! { @for name in &host.drivers { (ui::badge(tone(name), name)) " " } }
 }
 
 pub(super) async fn site_page(context: Context, Path(name): Path<String>) -> PageResult {

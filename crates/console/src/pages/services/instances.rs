@@ -83,7 +83,11 @@ pub(super) fn none(service: &Service) -> Markup {
 
 pub(super) async fn page(context: Context, path: ServicePath) -> PageResult {
     let service = Service::load(&context, &path).await?;
-    let hosts = host_names(&context, &service).await;
+    let mut access = context.api.instance_access();
+    let (hosts, usage) = tokio::join!(host_names(&context, &service), access.get_usage(request(&path)));
+    let usage = usage
+        .map(|usage| usage.into_inner().instances)
+        .unwrap_or_default();
     let text = context.param("q").trim();
     let site = context.param("site");
     let id = text.parse::<u64>().ok();
@@ -121,6 +125,8 @@ pub(super) async fn page(context: Context, path: ServicePath) -> PageResult {
         "State",
         "Since",
         ">Version",
+        ">CPU",
+        ">Memory",
         "Host",
         "Addresses",
         "Note",
@@ -137,7 +143,7 @@ pub(super) async fn page(context: Context, path: ServicePath) -> PageResult {
                     button { "Filter" }
                 }
                 @if found.is_empty() { (no_match("instance")) } @else {
-                    (ui::table(&headings, html! { @for one in shown { (row(&context, &service, one, &hosts)) } }))
+                    (ui::table(&headings, html! { @for one in shown { (row(&context, &service, one, &hosts, usage.get(&one.id))) } }))
                     (pager)
                 }
             }
@@ -151,6 +157,7 @@ fn row(
     service: &Service,
     instance: &v1::Instance,
     hosts: &BTreeMap<u64, String>,
+    usage: Option<&v1::InstanceUsage>,
 ) -> Markup {
     let identity = match instance.component.as_str() {
         "" => format!("ordinal {}", instance.ordinal),
@@ -174,6 +181,12 @@ fn row(
             td { (ui::badge(tone(instance), state(instance))) }
             td .nowrap { (service.elapsed(instance.since_ms)) }
             td .number { (instance.version) }
+            @if let Some(usage) = usage {
+                td .number { (format!("{:.2}", usage.cpu_milli as f64 / 1000.0)) }
+                td .number.nowrap { (format::size(usage.memory_bytes)) }
+            } @else {
+                td .number { "–" } td .number { "–" }
+            }
             td .name title=(instance.placement_reason) {
                 (host(service, instance.host, hosts.get(&instance.host)))
                 div .muted { (instance.site) " " (instance.node) }

@@ -133,6 +133,7 @@ fn defaults_for(spec: &v1::Spec) -> v1::Spec {
 fn strategy(spec: &v1::Spec) -> &'static str {
     let update = spec.update.unwrap_or_default();
     match update.mode() {
+        _ if spec.task.is_some() => "its next runs use the new version",
         _ if !spec.components.is_empty() => "the affected components are updated in order",
         _ if spec.plan.iter().any(|plan| !plan.waves.is_empty()) => "its instances are replaced in waves",
         _ if update.canary.is_some() => "its instances are replaced by a rolling update, after a canary",
@@ -216,6 +217,9 @@ pub async fn run(session: Session, args: Apply) -> Result {
         check_placement(session, &file).await?;
     }
     warn_of_unknown_sites(session, &file).await;
+    // A service's update may run a task of the same file, and must find its new version.
+    file.definitions
+        .sort_by_key(|definition| definition.spec.task.is_none());
     let mut plans = Vec::new();
     for definition in file.definitions {
         let request = v1::ApplyServiceRequest {
@@ -305,7 +309,11 @@ async fn warn_of_unknown_sites(session: &Session, file: &spec::Loaded) {
 async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result<Plan> {
     let service = &ServiceName::new(&request.namespace, &request.name);
     let response = session.call(session.cluster.apply_service(request.clone())).await;
-    let mut plan = Plan::new(service, response.map_err(|error| apply_failure(error, service))?);
+    let response = response.map_err(|error| apply_failure(error, service))?;
+    for warning in &response.warnings {
+        eprintln!("warning: service {service}: {warning}");
+    }
+    let mut plan = Plan::new(service, response);
     if let Some(spec) = request
         .spec
         .as_ref()
@@ -385,6 +393,7 @@ mod tests {
             spec: Some(spec(command)),
             before,
             replaces,
+            warnings: Vec::new(),
         };
         assert_eq!(
             Plan::new(&service, response).table(&Output::new(Format::Table)),

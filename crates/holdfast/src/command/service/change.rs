@@ -58,6 +58,9 @@ impl Wait {
         let text = match status {
             None => "was deleted".to_owned(),
             Some(status) if status.phase() == v1::Phase::Stopped => "has stopped".to_owned(),
+            Some(_) if view.spec.as_ref().is_some_and(|spec| spec.task.is_some()) => {
+                format!("is ready; start a run with: holdfast task run {service}")
+            }
             Some(_) if view.waits_for() == v1::ReasonKind::NoInstances => {
                 let next = view
                     .next_command()

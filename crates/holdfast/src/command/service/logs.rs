@@ -80,7 +80,7 @@ impl Source {
 
 /// The read position in one instance's log.
 #[derive(Debug, Default)]
-struct Log {
+pub struct Log {
     source: Source,
     /// Offset of the next chunk. `None` before the first read.
     next: Option<u64>,
@@ -93,9 +93,22 @@ struct Log {
 }
 
 impl Log {
+    /// Reads from the oldest output that is kept, instead of the latest.
+    pub fn from_start() -> Log {
+        Log {
+            next: Some(0),
+            ..Log::default()
+        }
+    }
+
+    /// Where the next chunk begins.
+    pub fn offset(&self) -> Option<u64> {
+        self.next
+    }
+
     /// Appends a chunk and returns the lines that it completes. An unterminated line is included if
     /// `is_last`, or once the log has been idle for a while.
-    fn take(&mut self, chunk: v1::LogPiece, is_last: bool) -> Vec<String> {
+    pub fn take(&mut self, chunk: v1::LogPiece, is_last: bool) -> Vec<String> {
         let starts_mid_line = self.next.is_none() && chunk.from > 0;
         let mut lines = Vec::new();
         if self.next.is_some_and(|next| next != chunk.from) {

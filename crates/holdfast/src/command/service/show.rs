@@ -109,7 +109,7 @@ async fn may_read(session: &Session, resource: &str) -> Result<v1::CanIResponse>
 
 /// The services of one namespace, or of all in which the caller may list them. An unavailable one is among them too, with only
 /// its name and partition, so that no script takes it for deleted.
-async fn visible(session: &Session, namespace: Option<&str>) -> Result<v1::ListServicesResponse> {
+pub async fn visible(session: &Session, namespace: Option<&str>) -> Result<v1::ListServicesResponse> {
     let mut namespaces = match namespace {
         Some(name) => vec![name.to_owned()],
         None => may_read(session, "services").await?.namespaces,

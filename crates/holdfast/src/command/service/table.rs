@@ -67,6 +67,11 @@ pub fn service(
     wall_ms: u64,
 ) -> String {
     let mut parts = vec![output.table(&["SERVICE", ""], summary(view, wall_ms))];
+    parts.extend(
+        view.conflicts
+            .iter()
+            .map(|conflict| format!("conflict: {conflict}")),
+    );
     parts.extend(application.map(|application| shards::summary(output, application)));
     parts.extend(sites.table(output));
     if !view.instances.is_empty() {

@@ -88,6 +88,7 @@ impl Edit<'_, '_> {
         let namespace = Namespace {
             id,
             generation: 1,
+            routes: None,
             ..request.clone()
         };
         self.put(Kind::NamespaceEntry, u64::from(id), &namespace)?;

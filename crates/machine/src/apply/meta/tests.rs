@@ -485,6 +485,7 @@ fn namespace_names_are_unique_and_immutable() {
             name: name.into(),
             settings,
             generation,
+            ..Namespace::default()
         })
     };
     assert_eq!(change(&mut replica, put(3, 0, "")), Err(RefusalKind::NotFound));

@@ -2,7 +2,9 @@
 //!
 //! Sending must neither block the reconciler nor buffer without bound for a slow host. The outbox therefore
 //! keeps only the newest assignment per service, and the stream pulls from it as fast as the host reads.
-//! Deletions are sent first, then leases, then assignments, then log reads.
+//! Deletions are sent first, then leases, then assignments, then queries and log reads.
+
+mod queries;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,6 +15,9 @@ use proto::v1;
 use proto::v1::to_host::What;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
+
+pub use queries::PendingSession;
+use queries::Queries;
 
 /// Maximum number of log reads in flight per host.
 const MAX_LOG_READS: usize = 64;
@@ -44,6 +49,7 @@ struct Outbox {
     lease_requests: BTreeMap<u32, u64>,
     leases: BTreeMap<u32, v1::HostLease>,
     logs: LogReads,
+    queries: Queries,
 }
 
 /// Log reads that clients are waiting for.
@@ -216,7 +222,8 @@ impl Outbox {
         if let Some((_, orders)) = self.unsent.pop_first() {
             return Some(What::Orders(orders));
         }
-        self.logs.unsent.pop_front().map(What::Log)
+        let query = self.queries.unsent.pop_front().map(What::Query);
+        query.or_else(|| self.logs.unsent.pop_front().map(What::Log))
     }
 }
 

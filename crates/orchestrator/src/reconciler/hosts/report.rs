@@ -111,6 +111,7 @@ impl ServiceReport {
                 .collect(),
             directories: report.directories.into_iter().map(directory).collect(),
             erased: report.erased.into_iter().collect(),
+            driver_error: report.driver_error,
         };
         ServiceReport {
             content: Arc::new(content),

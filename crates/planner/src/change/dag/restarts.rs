@@ -104,7 +104,7 @@ impl Dag {
                     after = vec![self.push(PlanStep { wave, ..step }, &after)];
                 }
             }
-            let is_done = member.has_finished() || (has_ended && !member.is_stale);
+            let is_done = member.is_done(waves.reloads_secrets) || (has_ended && !member.is_stale);
             let step = PlanStep::of_instance(
                 if waves.reloads {
                     StepAction::Reload

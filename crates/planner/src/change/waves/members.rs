@@ -203,6 +203,12 @@ impl<'a> Member<'a> {
     pub(in crate::change) fn has_finished(&self) -> bool {
         !self.is_stale && is_up(self.instance)
     }
+
+    /// Whether its step no longer holds the primary. A replica with new secrets may be unready just because the primary
+    /// lacks them.
+    pub(in crate::change) fn is_done(&self, reloads_secrets: bool) -> bool {
+        self.has_finished() || (reloads_secrets && !self.is_stale && !self.instance.is_reloading())
+    }
 }
 
 impl<'a> Shard<'a> {

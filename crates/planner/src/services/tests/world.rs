@@ -45,6 +45,8 @@ pub struct World {
     hosts: BTreeMap<u64, Host>,
     /// Every start so far, as (instance id, incarnation).
     started: BTreeSet<(u64, u64)>,
+    /// The most processes that have run at once.
+    pub most_running: usize,
 }
 
 impl World {
@@ -63,6 +65,7 @@ impl World {
             has_data: false,
             hosts: (1..=4).map(|id| (id, host())).collect(),
             started: BTreeSet::new(),
+            most_running: 0,
         }
     }
 
@@ -180,6 +183,7 @@ impl World {
                 }
             }
         }
+        self.most_running = self.most_running.max(self.running());
     }
 
     /// Advances the clock. Processes become ready 300 ms after they start, unless they are `stuck`.
@@ -256,6 +260,7 @@ impl World {
                     directories: host.directories.iter().map(directory).collect(),
                     erased: erased.into_iter().collect(),
                     instances: own.map(|(id, report)| (*id, report.clone())).collect(),
+                    ..HostReport::default()
                 }),
                 ..host.observed.clone()
             };
@@ -362,6 +367,19 @@ impl World {
                 && matches!(process, ProcessStatus::Running { .. })
             {
                 *process = ProcessStatus::Exited("killed".into());
+            }
+        }
+    }
+
+    /// Makes all processes exit with a status.
+    pub fn exit_all(&mut self, status: i32) {
+        for (_, process, _) in self
+            .hosts
+            .values_mut()
+            .flat_map(|host| host.processes.values_mut())
+        {
+            if matches!(process, ProcessStatus::Running { .. }) {
+                *process = ProcessStatus::Exited(format!("exit status: {status}"));
             }
         }
     }

@@ -21,7 +21,7 @@ const INSTANCES: u32 = 2;
 /// Client connections, each with one request in flight.
 const CONNECTIONS: u32 = 64;
 /// Duration of the unmeasured load before each round.
-const WARM_UP: Duration = Duration::from_secs(1);
+pub(super) const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Start script of a backend. It writes the nginx config at startup, because the port is only assigned then.
 const INSTANCE: &str = "\
@@ -32,8 +32,8 @@ uwsgi_temp_path u; scgi_temp_path s; server { listen 127.0.0.1:$PORT; location /
 exec nginx -p . -e stderr -c nginx.conf";
 
 /// The result of one `wrk` run.
-struct WrkResult {
-    rate: f64,
+pub(super) struct WrkResult {
+    pub(super) rate: f64,
     p50_ms: f64,
     p99_ms: f64,
 }
@@ -57,17 +57,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let system = System::start(options, Kind::Holdfast { partitions }).await?;
     let agents = start_agents(options, &system, 1).await?;
     let client = Client::new(&system.endpoints, holdfast_client::Options::default())?;
-    let service = ServiceName::new(NAMESPACE, "web");
-    let launch = v1::Launch {
-        command: ["sh", "-c", INSTANCE].map(str::to_owned).to_vec(),
-        ports: vec![v1::Port {
-            name: "http".to_owned(),
-            ..v1::Port::default()
-        }],
-        ..v1::Launch::default()
-    };
-    apply(&client, &service, INSTANCES, launch).await?;
-    wait_ready(&client, &service, INSTANCES as usize, Instant::now()).await?;
+    let service = start_backends(&client).await?;
     let instances = addresses(&client, &service).await?;
     let ports = [ports::free().await?, ports::free().await?];
     let [ours, theirs] = ports.map(|port| format!("127.0.0.1:{port}"));
@@ -95,6 +85,22 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     Ok(section(&results))
 }
 
+/// Starts the service under load.
+pub(super) async fn start_backends(client: &Client) -> anyhow::Result<ServiceName> {
+    let service = ServiceName::new(NAMESPACE, "web");
+    let launch = v1::Launch {
+        command: ["sh", "-c", INSTANCE].map(str::to_owned).to_vec(),
+        ports: vec![v1::Port {
+            name: "http".to_owned(),
+            ..v1::Port::default()
+        }],
+        ..v1::Launch::default()
+    };
+    apply(client, &service, INSTANCES, launch).await?;
+    wait_ready(client, &service, INSTANCES as usize, Instant::now()).await?;
+    Ok(service)
+}
+
 fn section(results: &[Vec<WrkResult>; 3]) -> Section {
     let summarize = |pick: fn(&WrkResult) -> f64| {
         results
@@ -110,7 +116,7 @@ fn section(results: &[Vec<WrkResult>; 3]) -> Section {
             "request rate relative to nginx",
             "",
             rate / nginx_rate,
-            Target::AtLeast(0.7),
+            Target::AtLeast(0.8),
         ),
         row("latency, p50", "ms", p50_ms, Target::None),
         row("latency added, p50", "ms", p50_ms - direct_p50_ms, Target::None),
@@ -164,7 +170,7 @@ fn start_nginx(dir: &Path, listen: &str, instances: &[String]) -> anyhow::Result
         .context("start nginx (make deps-test installs it)")
 }
 
-async fn load(address: &str, length: Duration) -> anyhow::Result<WrkResult> {
+pub(super) async fn load(address: &str, length: Duration) -> anyhow::Result<WrkResult> {
     let output = Command::new("wrk")
         .args(["--threads", "1", "--latency"])
         .args(["--connections", &CONNECTIONS.to_string()])

@@ -263,7 +263,13 @@ impl Host {
                         .iter()
                         .for_each(|space| table.remove_service(*space));
                 }
-                Some(Inbound::Welcome(_) | Inbound::Log(_) | Inbound::Lease(_) | Inbound::Release(_))
+                Some(
+                    Inbound::Welcome(_)
+                    | Inbound::Log(_)
+                    | Inbound::Lease(_)
+                    | Inbound::Release(_)
+                    | Inbound::Query(_),
+                )
                 | None => {}
             }
         }

@@ -1,8 +1,9 @@
 //! Changes of files and hooks, which restart nothing.
 
-use service_machine::Spec;
 use service_machine::change::{PlanControl, PlanState};
+use service_machine::secret::SecretRef;
 use service_machine::workload::{FileTemplate, hook};
+use service_machine::{InstanceState, Spec};
 
 use super::{finish, running, until_approval, updated, waved};
 use crate::change::tests::{control, last_plan};
@@ -77,4 +78,28 @@ fn crashes_before_a_changed_file_do_not_count_against_it() {
     world.commit(apply(configured("new", &[])));
     world.settle();
     assert_eq!(world.records.service.status.last_good, 2);
+}
+
+#[test]
+fn new_secret_reaches_the_primary_although_a_replica_is_unready() {
+    let with_certificate = |version| {
+        let mut spec = configured("old", &[]);
+        spec.components[0].spec.launch.secrets.push(SecretRef {
+            variable: "CERTIFICATE".to_owned(),
+            name: "certificate".to_owned(),
+            file: true,
+            version,
+            reload: true,
+            registry: false,
+        });
+        spec
+    };
+    let mut world = running(&with_certificate(1));
+    let [primary, replica, _] = world.members();
+    world.programs.hanging.insert((world.name(replica), hook::FOLLOW));
+    world.kill(replica, checker::database::Loss::Nothing);
+    world.until(|world| world.instance(replica).state() == InstanceState::Starting);
+    world.commit(apply(with_certificate(2)));
+    world.run_for(5000);
+    assert_eq!(world.instance(primary).version, 2);
 }

@@ -1,0 +1,72 @@
+//! Changes to the claims of host names and listen addresses.
+//!
+//! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
+
+use types::limits;
+
+use super::super::{CommandError, refusal};
+use super::Edit;
+use crate::outcome::{CommandResult, Empty, RefusalKind};
+use crate::record::key::Kind;
+use crate::record::meta::{self as records, AllowHostNames, ClaimRoutes, Namespace};
+
+impl Edit<'_, '_> {
+    pub(super) fn claim_routes(&mut self, request: &ClaimRoutes) -> Result<CommandResult, CommandError> {
+        let all = records::namespaces(&self.context.overlay)?;
+        let service = all.iter().find(|service| service.id == request.space);
+        let missing = || refusal(RefusalKind::NotFound, "the service does not exist");
+        let service = service.ok_or_else(missing)?;
+        let next = Namespace {
+            routes: records::grant_routes(&all, service, &request.wanted),
+            ..service.clone()
+        };
+        self.replace_namespace(service, &next)?;
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    pub(super) fn allow_host_names(
+        &mut self,
+        request: &AllowHostNames,
+    ) -> Result<CommandResult, CommandError> {
+        let is_valid = |pattern: &String| {
+            pattern == "*" || records::is_host_name(pattern.strip_prefix("*.").unwrap_or(pattern))
+        };
+        if request.patterns.len() > limits::ALLOWED_HOST_NAMES || !request.patterns.iter().all(is_valid) {
+            let text = format!(
+                "expected at most {} patterns, each a lower-case host name, `*.DOMAIN` or `*`",
+                limits::ALLOWED_HOST_NAMES
+            );
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
+        let name = &request.namespace;
+        let all = records::namespaces(&self.context.overlay)?;
+        let stored = all
+            .iter()
+            .find(|stored| stored.name == *name && records::service_of(name).is_none());
+        let missing = || refusal(RefusalKind::NotFound, format!("namespace {name} does not exist"));
+        let stored = stored.ok_or_else(missing)?;
+        let namespace = Namespace {
+            allowed_host_names: request.patterns.clone(),
+            ..stored.clone()
+        };
+        self.replace_namespace(stored, &namespace)?;
+        for service in &all {
+            if records::service_of(&service.name).is_some_and(|(parent, _)| parent == name) {
+                let mut next = service.clone();
+                if let Some(routes) = &mut next.routes {
+                    routes.host_names.retain(|held| namespace.allows_host_name(held));
+                }
+                self.replace_namespace(service, &next)?;
+            }
+        }
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
+    fn replace_namespace(&mut self, stored: &Namespace, next: &Namespace) -> Result<(), CommandError> {
+        if next != stored {
+            self.put(Kind::NamespaceEntry, u64::from(next.id), next)?;
+            self.changed();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! The options of the `docker` driver. They require [`types::epoch::APPLICATIONS_SINCE`].
+
+use std::collections::BTreeMap;
+
+use super::secret::SecretRef;
+use super::spec::{Launch, Spec};
+
+/// The driver's name, and its setting that names the image.
+const DRIVER: &str = "docker";
+const IMAGE: &str = "image";
+
+/// See `holdfast.v1.ContainerOptions`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ContainerOptions {
+    #[prost(string, repeated, tag = "1")]
+    pub entrypoint: Vec<String>,
+    #[prost(uint64, tag = "2")]
+    pub shared_memory_bytes: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub mounts: Vec<HostMount>,
+    #[prost(bool, tag = "4")]
+    pub host_network: bool,
+    /// The services whose names lead to the host's load balancer.
+    #[prost(string, repeated, tag = "5")]
+    pub services: Vec<String>,
+}
+
+/// A file or directory of the host in a container.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HostMount {
+    #[prost(string, tag = "1")]
+    pub host: String,
+    #[prost(string, tag = "2")]
+    pub path: String,
+    #[prost(bool, tag = "3")]
+    pub writable: bool,
+}
+
+/// What an image's name stood for when its version was applied.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ResolvedImage {
+    /// Empty if no registry has the image, or none could be asked.
+    #[prost(string, tag = "1")]
+    pub digest: String,
+}
+
+impl Launch {
+    /// Its image as the spec names it, if the driver is `docker`.
+    pub fn image(&self) -> Option<&str> {
+        let image = self.settings.get(IMAGE).filter(|_| self.driver == DRIVER);
+        image.map(String::as_str)
+    }
+
+    /// The settings for its driver, in which the image has its digest.
+    pub fn pinned_settings(&self) -> BTreeMap<String, String> {
+        let mut settings = self.settings.clone();
+        let resolved = self.resolved_image.as_ref();
+        if let Some((image, resolved)) = settings.get_mut(IMAGE).zip(resolved)
+            && !resolved.digest.is_empty()
+            && !image.contains('@')
+        {
+            *image = format!("{image}@{}", resolved.digest);
+        }
+        settings
+    }
+
+    /// Whether a host that runs `other` has the image and accepts the options of this one.
+    pub fn has_container_of(&self, other: &Launch) -> bool {
+        self.driver != DRIVER
+            || (other.driver == DRIVER
+                && self.pinned_settings() == other.pinned_settings()
+                && self.container == other.container
+                && self.registry_secret() == other.registry_secret())
+    }
+
+    /// The credentials for its image's registry.
+    pub fn registry_secret(&self) -> Option<&SecretRef> {
+        self.secrets.iter().find(|secret| secret.registry)
+    }
+
+    /// Whether an agent before protocol 5 would ignore one of its container's options.
+    pub fn has_container_options(&self) -> bool {
+        self.container.is_some() || self.registry_secret().is_some()
+    }
+}
+
+impl Spec {
+    /// Whether the image's `HEALTHCHECK` decides on readiness, if it has one.
+    pub fn follows_image_health(&self) -> bool {
+        self.launch.resolved_image.is_some()
+            && self.launch.probe.is_none()
+            && self.roles.is_none()
+            && self.task.is_none()
+    }
+}

@@ -1,0 +1,82 @@
+//! Certificates that are held in memory, for a server that chooses among them by the name that its client asks for.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::{TlsAcceptor, server};
+
+use crate::rejection::explain;
+use crate::{Certificate, Error, files};
+
+/// A certificate chain with its private key.
+#[derive(Clone)]
+pub struct Identity {
+    key: Arc<CertifiedKey>,
+    certificate: Certificate,
+}
+
+impl Identity {
+    /// Reads a chain and its key from one PEM text.
+    pub fn parse(pem: &[u8]) -> Result<Identity, Error> {
+        let source = "the secret".as_ref();
+        let (chain, mut parsed) = files::certificates(source, pem)?;
+        Ok(Identity {
+            key: files::identity(chain, source, pem, source)?,
+            certificate: parsed.swap_remove(0),
+        })
+    }
+
+    /// When it expires, in milliseconds since the Unix epoch.
+    pub fn expires_ms(&self) -> u64 {
+        self.certificate.not_after_ms
+    }
+}
+
+/// Performs servers' handshakes with Server Name Indication.
+#[derive(Clone)]
+pub struct SniAcceptor(TlsAcceptor);
+
+struct Resolver<F>(F);
+
+impl<F> fmt::Debug for Resolver<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Resolver")
+    }
+}
+
+impl<F: Fn(&str) -> Option<Identity> + Send + Sync> ResolvesServerCert for Resolver<F> {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some((self.0)(hello.server_name()?)?.key)
+    }
+}
+
+impl SniAcceptor {
+    /// `find` returns the identity for a host name. `alpn` lists the protocols by preference.
+    pub fn new(
+        find: impl Fn(&str) -> Option<Identity> + Send + Sync + 'static,
+        alpn: &[&[u8]],
+    ) -> SniAcceptor {
+        let mut config = ServerConfig::builder_with_provider(files::provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports the default versions")
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(Resolver(find)));
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+        SniAcceptor(TlsAcceptor::from(Arc::new(config)))
+    }
+
+    /// Fails if the client names no host that has an identity. The caller limits the time.
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<server::TlsStream<S>> {
+        self.0
+            .accept(stream)
+            .await
+            .map_err(|error| explain(error, "client"))
+    }
+}
