@@ -146,7 +146,7 @@ test-compat: deps-test released-programs ## check that the data, names and clien
 	@scripts/install-deps.sh recipes
 	cd tests/compat && printf '%s\n' test_*.py | HOLDFAST_BIN=$(abspath $(DEV))/holdfast xargs -n 1 -P $(JOBS) python3 -m unittest
 
-test-manual: deps-test test-binary ## run the commands of the README's tour and of five pages of the manual
+test-manual: deps-test test-binary ## run the commands of the README's tour and of six pages of the manual
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the parts of the long suites that have not passed on this tree: [PARTS="a b"] [FORCE=1] [LIST=1]
@@ -174,6 +174,7 @@ part-recipe-rules: ; $(MAKE) test-recipes MODULES=test_rules
 part-recipe-upgrades: ; $(MAKE) test-recipes MODULES=test_released
 part-failover: test-failover
 part-kubernetes: test-kubernetes
+part-drivers: test-drivers
 part-systemd: test-systemd
 part-upgrade-3b18888: ; $(MAKE) test-upgrade RELEASES=3b18888
 part-upgrade-7c20a0b: ; $(MAKE) test-upgrade RELEASES=7c20a0b
@@ -229,6 +230,10 @@ test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real 
 	$(TEST_BUILD) --bin holdfast --bin kubernetes-conformance
 	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
+
+test-drivers: test-binary ## run the manual's promises on processes, containers and Pods, and examples/shop on three hosts: [FILTER=module]; needs root
+	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes docker
+	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/drivers/run.py $(FILTER)
 
 test-upgrade: deps-test test-binary ## upgrade a cluster from each release under load; builds each release once: [RELEASES="a b"]
 	@scripts/install-deps.sh redis

@@ -24,8 +24,8 @@ from typing import Any
 
 import image
 from harness import DEADLINE, Process, Sandbox, output, run, until
+from isolation import ROUTER, create_cgroup, create_network, create_router
 
-ROUTER = "10.0.0.1"
 VOLUMES_PER_NODE = 24
 CNI_PLUGINS = ["ptp", "host-local", "loopback"]
 PROGRAMS = [
@@ -56,29 +56,19 @@ def write_json(path: Path, value: object) -> Path:
     return path
 
 
-def cgroup_hierarchies() -> list[Path]:
-    root = Path("/sys/fs/cgroup")
-    if (root / "cgroup.controllers").exists():
-        return [root]
-    return [path for path in root.iterdir() if not path.is_symlink()]
-
-
 class Machine:
     """What the clusters share: the network, the image, the CA, etcd and DNS."""
 
-    def __init__(self, sizes: dict[str, int]) -> None:
+    def __init__(self, sizes: dict[str, int], has_postgres: bool = False) -> None:
         """Starts a cluster of each name and number of nodes."""
         self.dir = Path(os.environ["HOLDFAST_TEST_ISOLATED"])
-        for command in ["link set lo up", "link add name router type bridge", "link set router up"]:
-            output("ip", *command.split())
-        output("ip", "address", "add", f"{ROUTER}/16", "dev", "router")
-        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        create_router()
         holdfast = os.environ.get("HOLDFAST_BIN")
         # The end of the PID namespace ends its processes.
         self.sandbox = Sandbox(Path(holdfast or "holdfast"), self.dir)
         self.sandbox.environment.update(os.environ)
         self.sandbox.launch("etcd", "etcd", "--data-dir", self.dir / "etcd", "--unsafe-no-fsync")
-        self.image = image.build(self.dir / "image", Path(holdfast) if holdfast else None)
+        self.image = image.build(self.dir / "image", Path(holdfast) if holdfast else None, has_postgres)
         (self.dir / "cni").mkdir()
         for plugin in CNI_PLUGINS:
             (self.dir / "cni" / plugin).symlink_to(shutil.which(plugin) or plugin)
@@ -201,6 +191,7 @@ class Cluster:
                 "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
             },
             "provisioner": "kubernetes.io/no-provisioner",
+            "allowVolumeExpansion": True,
             "volumeBindingMode": "WaitForFirstConsumer",
         }
         self.create([storage_class])
@@ -210,16 +201,8 @@ class Cluster:
     def add_node(self, index: int) -> None:
         name, address = f"{self.name}-{index}", f"10.0.{self.number}.{index}"
         directory, pods = self.dir / name, f"10.{self.number}.{index}.0/24"
-        for command in [
-            f"netns add {name}",
-            f"link add name {name} master router up type veth peer name eth0 netns {name}",
-            f"route add {pods} via {address}",
-            f"-n {name} link set lo up",
-            f"-n {name} link set eth0 up",
-            f"-n {name} address add {address}/16 dev eth0",
-            f"-n {name} route add default via {ROUTER}",
-        ]:
-            output("ip", *command.split())
+        create_network(name, address)
+        output("ip", "route", "add", pods, "via", address)
         self.write_kubeconfig(directory / "kubeconfig", f"system:node:{name}")
         ipam = {"type": "host-local", "subnet": pods, "routes": [{"dst": "0.0.0.0/0"}]}
         network = {"cniVersion": "0.3.1", "name": "pods", "type": "ptp", "ipam": ipam}
@@ -248,11 +231,7 @@ class Cluster:
 
     def kubelet_config(self, node: str) -> dict[str, Any]:
         """Also creates the node's cgroup, which run.py removes."""
-        cgroup = f"{self.machine.dir.name}-{node}"
-        for hierarchy in cgroup_hierarchies():
-            (hierarchy / cgroup).mkdir()
-            for file in ["cpuset.cpus", "cpuset.mems"] if hierarchy.name == "cpuset" else []:
-                (hierarchy / cgroup / file).write_text((hierarchy / file).read_text())
+        cgroup = create_cgroup(node)
         return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",

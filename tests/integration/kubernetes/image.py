@@ -9,38 +9,69 @@ import re
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 
 REPOSITORY, TAG = "localhost/holdfast", "test"
 IMAGE = f"{REPOSITORY}:{TAG}"
 SHELL_TOOLS = """
     sh bash awk sed grep tar base64 cat chmod cp cut date dd echo env false flock head id ls mkdir mkfifo
-    mktemp mv printf rm rmdir seq sleep sort stat sync tail tee test timeout touch tr true wc
+    mktemp mv paste printf rm rmdir seq sleep sort stat sync tail tee test timeout touch tr true wc
 """
+POSTGRES_TOOLS = (
+    "basename cksum cmp df dirname du find gzip ln nproc od printenv readlink setsid truncate xargs"
+)
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"
-PROGRAMS = [*SHELL_TOOLS.split(), "redis-server", "redis-cli"]
+PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli"]
 
 
-def build(directory: Path, holdfast: Path | None) -> Path:
-    """Returns an archive in the format of `docker save`. The image also serves as the Pods' sandbox."""
-    root = directory / "root"
+def copy_files(root: Path, programs: Sequence[str | Path], trees: Sequence[Path] = ()) -> None:
+    """Copies programs to an image's `/bin`, directories to their own paths, and the libraries of both."""
     for name in ["bin", "etc", "tmp"]:
-        (root / name).mkdir(parents=True)
+        (root / name).mkdir(parents=True, exist_ok=True)
     (root / "tmp").chmod(0o1777)
-    programs = {name: Path(shutil.which(name) or name) for name in PROGRAMS}
-    if holdfast:
-        programs["holdfast"] = holdfast
-    for name, path in programs.items():
-        shutil.copy(path, root / "bin" / name)
-    shutil.copy(Path(__file__).resolve().parents[3] / "docker/bootstrap.sh", root / "bin")
-    if holdfast and shutil.which("strip"):
-        subprocess.run(["strip", root / "bin/holdfast"], check=True)
-    linked = subprocess.run(["ldd", *programs.values()], capture_output=True, text=True).stdout
-    for library in {Path(path) for path in re.findall(r"(/\S+) \(0x", linked)}:
+    linked = [Path(shutil.which(program) or program) for program in programs]
+    for path in linked:
+        shutil.copy(path, root / "bin")
+    for tree in trees:
+        ignored = shutil.ignore_patterns("*.a", "bitcode", "llvmjit*")
+        copy = root / tree.relative_to("/")
+        shutil.copytree(tree, copy, ignore=ignored, ignore_dangling_symlinks=True, dirs_exist_ok=True)
+        linked += [*copy.rglob("*.so"), *copy.rglob("bin/*")]
+    listed = subprocess.run(["ldd", *linked], capture_output=True, text=True).stdout
+    for library in {Path(path) for path in re.findall(r"(/\S+) \(0x", listed)}:
         copy = root / library.relative_to("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(library, copy)
+
+
+def copy_postgres(root: Path) -> Path:
+    """Adds Debian's newest PostgreSQL as in the stock image, and returns the directory that has its `bin`."""
+    programs = max(Path("/usr/lib/postgresql").iterdir())
+    data = [
+        Path("/usr/share/postgresql", programs.name),
+        Path("/usr/share/zoneinfo"),
+        Path("/usr/lib/locale"),
+    ]
+    copy_files(root, [*SHELL_TOOLS.split(), *POSTGRES_TOOLS.split()], [programs, *data])
+    (root / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n")
+    (root / "var/lib/postgresql/data").mkdir(parents=True)
+    return programs
+
+
+def build(directory: Path, holdfast: Path | None, has_postgres: bool = False) -> Path:
+    """Returns an archive in the format of `docker save`. The image also serves as the Pods' sandbox."""
+    root = directory / "root"
+    copy_files(root, PROGRAMS)
+    if has_postgres:
+        copy_postgres(root)
+    shutil.copy(Path(__file__).resolve().parents[3] / "docker/bootstrap.sh", root / "bin")
+    if holdfast:
+        copy_files(root, [holdfast])
+        (root / "bin" / holdfast.name).rename(root / "bin/holdfast")
+        if shutil.which("strip"):
+            subprocess.run(["strip", root / "bin/holdfast"], check=True)
 
     layer = directory / "layer.tar"
     subprocess.run(["tar", "--create", "--file", layer, "--directory", root, "."], check=True)
