@@ -61,9 +61,8 @@ class RestrictedTest(unittest.TestCase):
         (segment,) = self.query("db", "SELECT pg_walfile_name(pg_switch_wal())")
         until("it is archived", lambda: list((self.sandbox.dir / "repository").rglob(f"*{segment}*")))
         self.addCleanup(self.sandbox.run, "service", "delete", "copy", "--yes", "--wait")
-        self.sandbox.output(
-            "service", "backup", "restore", "db", "--time", "latest", "--name", "copy", "--wait"
-        )
+        restore = ["restore", "db", "--time", "latest", "--name", "copy", "--no-listeners", "--wait"]
+        self.sandbox.output("service", "backup", *restore)
         self.assertEqual(self.query("copy", "SELECT n FROM notes ORDER BY n"), ["1", "2"])
 
     def test_a_refused_pod_shows_the_reason(self):

@@ -108,6 +108,9 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str], &str)] = &[
 /// The external crates that the pure crates may use.
 const PURE_DEPENDENCIES: &[&str] = &[
     "bytes",
+    "chrono",
+    "chrono-tz",
+    "croner",
     "prost",
     "thiserror",
     "xxhash-rust",

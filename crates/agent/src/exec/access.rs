@@ -144,15 +144,15 @@ async fn run_in_terminal(
     mut sizes: watch::Receiver<TerminalSize>,
 ) -> io::Result<ExitStatus> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let master = openpt(flags)?;
-    grantpt(&master)?;
-    unlockpt(&master)?;
-    resize(&master, *sizes.borrow_and_update());
-    let slave = ioctl_tiocgptpeer(&master, flags)?;
+    let outer = openpt(flags)?;
+    grantpt(&outer)?;
+    unlockpt(&outer)?;
+    resize(&outer, *sizes.borrow_and_update());
+    let inner = ioctl_tiocgptpeer(&outer, flags)?;
     process
-        .stdin(slave.try_clone()?)
-        .stdout(slave.try_clone()?)
-        .stderr(slave);
+        .stdin(inner.try_clone()?)
+        .stdout(inner.try_clone()?)
+        .stderr(inner);
     let take_terminal = || {
         rustix::process::setsid()?;
         // SAFETY: the child's standard input is open.
@@ -163,12 +163,12 @@ async fn run_in_terminal(
     // SAFETY: between fork and exec, `take_terminal` makes two system calls and does not allocate.
     unsafe { process.as_std_mut().pre_exec(take_terminal) };
     let (child, group) = start(process)?;
-    rustix::io::ioctl_fionbio(&master, true)?;
-    let reader = pipe::Receiver::from_owned_fd_unchecked(master.try_clone()?)?;
-    let writer = pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?;
+    rustix::io::ioctl_fionbio(&outer, true)?;
+    let reader = pipe::Receiver::from_owned_fd_unchecked(outer.try_clone()?)?;
+    let writer = pipe::Sender::from_owned_fd_unchecked(outer.try_clone()?)?;
     let follow_size = async {
         while sizes.changed().await.is_ok() {
-            resize(&master, *sizes.borrow_and_update());
+            resize(&outer, *sizes.borrow_and_update());
         }
     };
     let run = async { tokio::join!(wait(child, group), streams.outputs.copy_from(reader, false)).0 };

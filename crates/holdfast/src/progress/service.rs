@@ -214,33 +214,8 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
     if is_observed && spec.as_ref().is_some_and(|spec| spec.task.is_some()) {
         return Convergence::Converged;
     }
-    let prerequisite = service.prerequisite.as_ref();
-    if is_observed
-        && prerequisite.is_some_and(|run| run.failed && run.version == service.version)
-        && view.waits_for() == v1::ReasonKind::Prerequisite
-    {
-        return Convergence::Failed(status.reason.clone());
-    }
-    let failed = current
-        .iter()
-        .find(|instance| instance.state() == v1::InstanceState::InstanceFailed);
-    if let Some(failed) = failed.filter(|_| is_observed) {
-        return Convergence::Failed(format!(
-            "instance {} failed permanently: {}",
-            failed.id, failed.text
-        ));
-    }
-    let is_looping = |instance: &&&v1::Instance| {
-        let part = spec.as_ref().and_then(|spec| spec.part(&instance.component));
-        instance.failures_ms.len() > CRASH_LOOP_FAILURES
-            && !matches!(instance.cause(), v1::Cause::None | v1::Cause::Wanted)
-            && part.is_some_and(|part| part.restarts.max() == service_machine::defaults::UNLIMITED_RESTARTS)
-    };
-    if let Some(looping) = current.iter().find(is_looping).filter(|_| is_observed) {
-        return Convergence::Failed(format!(
-            "instance {} keeps failing, and is still being restarted: {}",
-            looping.id, looping.text
-        ));
+    if is_observed && let Some(reason) = failure(view, spec.as_ref(), &current) {
+        return Convergence::Failed(reason);
     }
     let is_done = |instance: &&&v1::Instance| match instance.wish() {
         v1::Wish::Offline => instance.state() == v1::InstanceState::InstanceOffline,
@@ -267,6 +242,40 @@ pub fn convergence(view: &v1::ServiceView, goal: Goal, wall_ms: u64) -> Converge
         let counts = format!("updated, {}/{desired} ready; ", ready_count(view));
         converging(current.len().min(desired), desired, &counts)
     }
+}
+
+/// Why the desired version, which the `current` instances have, will not become ready by itself.
+fn failure(
+    view: &v1::ServiceView,
+    spec: Option<&service_machine::Spec>,
+    current: &[&v1::Instance],
+) -> Option<String> {
+    let service = view.service.as_ref()?;
+    let prerequisite = service.prerequisite.as_ref();
+    if prerequisite.is_some_and(|run| run.failed && run.version == service.version)
+        && view.waits_for() == v1::ReasonKind::Prerequisite
+    {
+        return Some(service.status.as_ref()?.reason.clone());
+    }
+    let failed = current
+        .iter()
+        .find(|instance| instance.state() == v1::InstanceState::InstanceFailed);
+    if let Some(failed) = failed {
+        return Some(format!(
+            "instance {} failed permanently: {}",
+            failed.id, failed.text
+        ));
+    }
+    let looping = current.iter().find(|instance| {
+        let part = spec.and_then(|spec| spec.part(&instance.component));
+        instance.failures_ms.len() > CRASH_LOOP_FAILURES
+            && !matches!(instance.cause(), v1::Cause::None | v1::Cause::Wanted)
+            && part.is_some_and(|part| part.restarts.max() == service_machine::defaults::UNLIMITED_RESTARTS)
+    })?;
+    Some(format!(
+        "instance {} keeps failing, and is still being restarted: {}",
+        looping.id, looping.text
+    ))
 }
 
 /// The number of instances that the specification calls for. The `reported` number lags behind a change that
