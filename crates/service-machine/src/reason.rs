@@ -93,7 +93,7 @@ impl ReasonKind {
             ReasonKind::Upgrade => format!("service topology {service}"),
             ReasonKind::Prerequisite => "task list".to_owned(),
             ReasonKind::RunFailed => format!("task logs {service}"),
-            ReasonKind::RunBlocked => format!("task cancel {service} RUN --confirm-stopped"),
+            ReasonKind::RunBlocked => format!("task history {service}"),
         };
         Some(format!("holdfast {command}"))
     }

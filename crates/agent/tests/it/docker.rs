@@ -72,7 +72,7 @@ impl Engine {
     }
 
     fn containers(&self) -> String {
-        let filter = format!("name=holdfast-{:016x}", self.owner);
+        let filter = format!("ancestor={}", self.image);
         docker(&["ps", "--all", "--quiet", "--filter", &filter]).unwrap_or_default()
     }
 }

@@ -376,7 +376,7 @@ mod tests {
             json!([{"name": null, "containerPort": 1}, {"name": "redis", "containerPort": 2}])
         );
         assert_eq!(manifest["spec"]["securityContext"]["fsGroup"], 999);
-        let user = "redis".to_owned();
+        let user = "app".to_owned();
         assert!(
             pod(LaunchRequest { user, ..launch }, 1)
                 .unwrap_err()
