@@ -276,7 +276,8 @@ def exported_recipes(sandbox, release):
 def with_newer_recipes(expected, actual):
     """Returns `expected` with the version and the scripts of each built-in recipe whose version has risen.
 
-    Its parameters must keep their values, and its hooks may call other functions of those scripts.
+    Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
+    ports after those that it had.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -287,6 +288,8 @@ def with_newer_recipes(expected, actual):
             origin, newer = (part["spec"]["launch"]["origin"] for part in [old, new])
             if origin and newer and "/" not in origin["recipe"] and newer["version"] > origin["version"]:
                 origin["version"] = newer["version"]
+                ports = old["spec"]["launch"]["ports"]
+                ports += new["spec"]["launch"]["ports"][len(ports) :]
                 for file, script in old["spec"]["files"].items():
                     text = new["spec"]["files"][file]["template"]
                     has_all_lines = set(script["template"].splitlines()) <= set(text.splitlines())

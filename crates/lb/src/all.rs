@@ -116,7 +116,7 @@ impl Shared {
         }
     }
 
-    /// One service's trouble is none of these, because the others must keep getting requests.
+    /// One service's problem is none of these, because the others must keep getting requests.
     pub(crate) fn not_ready_reasons(&self) -> Vec<String> {
         let mut reasons = self.metrics.tcp_bind_errors();
         reasons.extend(self.stop.is_cancelled().then(|| "stopping".to_owned()));

@@ -209,7 +209,7 @@ pub struct Status {
     /// The schema version of each entity type in the code of the stable version.
     #[prost(btree_map = "string, uint32", tag = "10")]
     pub schemas: BTreeMap<String, u32>,
-    /// For a task, the time up to which its schedule has been served; 0 if it begins anew.
+    /// For a task, the time up to which its schedule has been served; 0 if it is new.
     #[prost(uint64, tag = "11")]
     pub scheduled_wall_ms: u64,
 }

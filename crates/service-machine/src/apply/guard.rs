@@ -302,7 +302,7 @@ impl Edit<'_, '_> {
             .filter(|permit| permit.incarnation == existing.incarnation);
         let is_stopped = next.state() == Draining
             || (next.state() == Terminating && matches!(next.cause(), Cause::None | Cause::Requested));
-        // The attempt of a task serves nobody.
+        // The attempt of a task serves no client.
         let is_voluntary = is_stopped && existing.run == 0;
         if !existing.has_permit()
             && (asked.is_some()

@@ -131,7 +131,7 @@ fn follow_lost(
         instance.intent() == InstanceIntent::Gone || !context.input.hosts.contains_key(&instance.host)
     };
     if has_stopped || stop.is_some() {
-        // With this cause, a host that returns is told to stop it, or not to start it.
+        // With this cause, a host that returns stops it, or does not start it.
         draft.edit(id, |lost| lost.set_cause(Cause::Requested));
     }
     has_stopped.then(|| End::unknown(&instance.text))
