@@ -70,7 +70,8 @@ fn reference_examples_have_every_field() {
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
     // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
-    // `data_version`, `drill_every`, `position_survives_restart` and `task`, so they are in comments too. The others are deprecated.
+    // `data_version`, `drill_every`, `host_names`, `position_survives_restart` and `task`, so they are in comments too. The
+    // others are deprecated.
     assert_eq!(
         omitted,
         [
@@ -82,6 +83,7 @@ fn reference_examples_have_every_field() {
             "drill_every",
             "exec",
             "gate",
+            "host_names",
             "max_backlog",
             "min_healthy_time",
             "origin",
