@@ -37,7 +37,7 @@ choose_password() {
 
 # A replica of itself accepts no writes and feeds no replica. With TLS it would block for five seconds at a time, waiting for its
 # own reply, so it then replicates from a port on which nothing can listen.
-FENCE_PORT=$PORT
+FENCE_PORT=${PORT:-}
 [ -z "${TLS_CA:-}" ] || FENCE_PORT=0
 
 # Every start is fenced, so a primary that has lost its data cannot pass the loss on.
