@@ -12,7 +12,7 @@ use service_machine::{HostFailure, Instance, InstanceState};
 use types::limits::{HOST_FAILURE_TTL_MS, PLACEMENT_TERMS};
 
 use super::eligibility::{Constraints, Reserved};
-use super::sites::{ShareRank, weight};
+use super::sites::{ShareRank, has_surge, weight};
 use super::{Context, Draft, ObservedHost, relocate};
 
 /// Utilisation counts in steps of this many percentage points above that of the idlest candidate, so that noise in
@@ -97,8 +97,11 @@ pub(super) fn ranking<'r>(
         idlest: peaks.clone().min().unwrap_or(0),
         typical: peaks.clone().sum::<u32>() / peaks.count().max(1) as u32,
     };
+    let surges = has_surge(context, draft);
     let is_placed = |other: &&Instance| {
-        let is_leaving = has_levels && relocate::is_leaving_host(context, other);
+        // Where an outgoing instance runs says nothing about the spread that the rollout leaves behind.
+        let is_outgoing = surges && !context.is_current(other);
+        let is_leaving = is_outgoing || (has_levels && relocate::is_leaving_host(context, other));
         other.id != constraints.instance.id && other.state() != InstanceState::Pending && !is_leaving
     };
     for other in draft.holders().filter(is_placed) {

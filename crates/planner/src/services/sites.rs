@@ -256,6 +256,12 @@ pub(super) struct OrdinalChoice<'a> {
     taken: BTreeSet<u32>,
 }
 
+/// Whether a rollout is replacing instances by new ones, instead of updating them in place.
+pub(super) fn has_surge(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+    let rollout = draft.status.rollout.as_ref();
+    rollout.is_some_and(|rollout| rollout.mode() == Mode::BlueGreen || context.spec.update.max_surge > 0)
+}
+
 /// The service's instances by site as of now, without the instance `except`.
 pub(super) fn site_counts(context: &Context<'_>, draft: &Draft<'_>, except: Option<u64>) -> SiteCounts {
     let root = context.root;
@@ -266,9 +272,7 @@ pub(super) fn site_counts(context: &Context<'_>, draft: &Draft<'_>, except: Opti
     let mut counts = context.service_sites.cloned().unwrap_or_default();
     counts.adjust(root, hosts, &context.input.records.instances, -1);
     // Instances that a rollout replaces by new ones do not count, or those could not stay in a full site.
-    let rollout = draft.status.rollout.as_ref();
-    let surges =
-        rollout.is_some_and(|rollout| rollout.mode() == Mode::BlueGreen || context.spec.update.max_surge > 0);
+    let surges = has_surge(context, draft);
     let own = draft.instances.values().chain(&draft.added);
     let own = own.filter(|other| Some(other.id) != except && (!surges || context.is_current(other)));
     counts.adjust(root, hosts, own, 1);

@@ -132,3 +132,26 @@ fn a_return_to_a_later_stable_version_needs_no_canary() {
         assert_eq!(versions(&world), [version; 4]);
     }
 }
+
+#[test]
+fn updates_with_a_surge_keep_the_instances_on_different_hosts() {
+    let mut world = World::new();
+    world.drain(3);
+    world.drain(4);
+    for release in 0..6 {
+        world.apply("good", |spec| {
+            spec.scaling.min = 2;
+            spec.update.max_surge = 1;
+            spec.update.max_unavailable = 0;
+            spec.launch
+                .environment
+                .insert("RELEASE".to_owned(), release.to_string());
+        });
+        world.settle();
+        let records = world.records();
+        let running = records.instances.iter().filter(|instance| instance.is_serving());
+        let mut hosts: Vec<u64> = running.map(|instance| instance.host).collect();
+        hosts.sort_unstable();
+        assert_eq!(hosts, [1, 2], "release {release}");
+    }
+}
