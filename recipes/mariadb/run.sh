@@ -114,7 +114,7 @@ start() {
     accept_settings || [ -e settings.cnf ] || exit
     [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
     cp settings.cnf started.cnf
-    rm -f packet_limit
+    rm -f packet_limit applying
     mkdir -p tmp
     if [ ! -d db ]; then
         [ "$(cat "$HOLDFAST_FILES/acks")" = 0 ] || check_password
@@ -151,7 +151,11 @@ server_state() {
     if ! state=$(client -e "select $IS_READ_ONLY as ro, @@gtid_current_pos as pos\\G show slave status\\G" 2>&1); then
         case $state in *1040*) echo refusing=true; return ;; *) fail "$state" ;; esac
     fi
-    printf '%s\n' "$state" | awk -v first_local=$FIRST_LOCAL_DOMAIN '
+    applying=
+    if [ -e applying ]; then
+        [ "$(sql "$(blocked_query)")" = 1 ] && applying=blocked || applying=running
+    fi
+    printf '%s\n' "$state" | awk -v first_local=$FIRST_LOCAL_DOMAIN -v applying="$applying" '
         function sum(list, gtids, parts, i, total) {
             for (i = split(list, gtids, ","); i > 0; i--) {
                 split(gtids[i], parts, "-")
@@ -172,6 +176,11 @@ server_state() {
             } else if (status["Last_SQL_Errno:"] > 0 && status["Gtid_IO_Pos:"] != "") {
                 print "role=none broken=true"
                 if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
+            } else if (applying != "" && status["Slave_SQL_Running:"] == "Yes") {
+                if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
+                # As a replica it is fenced again, which ends the query that blocks it.
+                if (applying == "blocked") print "role=replica linked=false upstream=" status["Master_Host:"] ":" status["Master_Port:"]
+                else print "role=none broken=" (received > applied ? "true" : "false")
             } else if ("Master_Host:" in status) { print "replication has stopped" > "/dev/stderr"; exit 1 }
             else print "role=none"
             printf "position=%.0f\n", received
@@ -243,15 +252,19 @@ disconnect() {
 # An open statement would keep the server from becoming read-only.
 disconnect_clients() { disconnect "$IS_CLIENT" || true; }
 
+# Prints the query that tells whether a replica's own work waits for a lock.
+blocked_query() {
+    echo "select $IS_READ_ONLY and (exists (select 1 from information_schema.innodb_lock_waits)
+        or exists (select 1 from information_schema.processlist
+            where (user = 'system user' or not ($IS_CLIENT)) and state like 'Waiting for %lock'))"
+}
+
 # Until the hook ends, disconnects the clients of a read-only server whenever replication or the hook waits for a lock.
 keep_unblocked() {
     [ -z "${unblocker:-}" ] || return 0
-    is_blocked="select $IS_READ_ONLY and (exists (select 1 from information_schema.innodb_lock_waits)
-        or exists (select 1 from information_schema.processlist
-            where (user = 'system user' or not ($IS_CLIENT)) and state like 'Waiting for %lock'))"
     # The second condition finds a backup's dump, which holds locks too.
     while sleep 0.5 && kill -0 $$; do
-        [ "$(sql "$is_blocked")" != 1 ] ||
+        [ "$(sql "$(blocked_query)")" != 1 ] ||
             disconnect "$IS_CLIENT or info like 'SELECT /*!40001 SQL_NO_CACHE */%'" || true
     done >/dev/null 2>&1 &
     unblocker=$!
@@ -297,14 +310,22 @@ fence() {
     received=$(replica_status Gtid_IO_Pos)
     # That position is empty after a restart, but also while the group has had no transaction.
     [ -n "$received" ] || [ "$(replica_status Slave_SQL_Running)" != No ] || [ -e incomplete ] || recover_relay_log
+    patience=10
     while [ -n "$received" ] && [ "$(sql "select master_gtid_wait('$received', 0.5)")" != 0 ]; do
-        [ "$(replica_status Slave_SQL_Running)" != Yes ] || continue
+        if [ "$(replica_status Slave_SQL_Running)" = Yes ]; then
+            patience=$((patience - 1))
+            if [ $patience -gt 0 ] || [ "$HOLDFAST_HOOK" != fence ]; then continue; fi
+            # Its position is final, so a primary that returns can resume. The probe keeps it from being promoted meanwhile.
+            : >applying
+            return 0
+        fi
         [ "${1:-}" != discard ] || break
         # The probe reports what it has received, and that it must not be promoted.
         [ "$(replica_status Last_SQL_Errno)" = 0 ] || return 0
         sql 'start slave sql_thread'
     done
     sql 'stop slave; reset slave all'
+    rm -f applying
 }
 
 promote() {
@@ -389,6 +410,13 @@ follow() {
         echo "replication has stopped: $error"
         set_aside
         mark_incomplete
+    fi
+    if [ -e applying ] && [ ! -e incomplete ] && [ "$(replica_status Slave_SQL_Running)" = Yes ] &&
+        [ "$(replica_status Master_Host):$(replica_status Master_Port)" = "$PRIMARY_HOST:$PRIMARY_PORT" ]; then
+        # The same primary has resumed. Its commits need this replica to receive, not to apply.
+        sql 'start slave io_thread'
+        rm applying
+        return
     fi
     fence discard
     if [ -e member ] && [ ! -e incomplete ]; then

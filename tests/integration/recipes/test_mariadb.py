@@ -152,6 +152,28 @@ class MariaDbTest(RecipeTest):
         self.deployment.start_stopped()
         self.await_rows(2)
 
+    def lose_primary_of_slow_replicas(self, delay_s: int):
+        service = self.service
+        self.await_rows(0)
+        for replica in service.replicas():
+            self.query(f"stop slave; change master to master_delay = {delay_s}; start slave", replica)
+        self.query("insert into shop.writes values (1)")
+        primary = service.primary()
+        service.kill_host(primary)
+        until("the replicas are fenced", lambda: "has not applied" in service.command("topology"))
+        return primary
+
+    def test_primary_resumes_while_its_replicas_are_still_applying(self) -> None:
+        old = self.lose_primary_of_slow_replicas(3600)
+        self.deployment.start_stopped()
+        until("it commits", lambda: self.query("insert into shop.writes values (2)") is not None)
+        self.assertEqual((self.service.primary().id, self.count()), (old.id, 2))
+
+    def test_slow_replica_is_promoted_once_it_has_applied_everything(self) -> None:
+        old = self.lose_primary_of_slow_replicas(60)
+        self.service.await_failover(old)
+        self.assertEqual(until("there is a primary", self.count), 1)
+
     def test_restarted_replica_keeps_what_it_has_only_received(self) -> None:
         service = self.service
         replicas = service.replicas()
