@@ -43,6 +43,16 @@ class SiteMethods(Transport):
             "Sites.Remove", sites_pb2.RemoveSiteRequest(name=name), sites_pb2.RemoveSiteResponse
         )
 
+    def set_allowances(self, allowances: sites_pb2.Allowances, *, namespace: str = "default") -> None:
+        """Replaces the sites and the options of Pods that a namespace's services may use."""
+        request = sites_pb2.NamespaceAllowances(namespace=namespace, allowances=allowances)
+        self._unary("Sites.SetAllowances", request, sites_pb2.NamespaceAllowances, Retry.IDEMPOTENT)
+
+    def get_allowances(self, *, namespace: str = "default") -> sites_pb2.Allowances:
+        """Returns those."""
+        request = sites_pb2.GetAllowancesRequest(namespace=namespace)
+        return self._unary("Sites.GetAllowances", request, sites_pb2.NamespaceAllowances).allowances
+
     # Scheduling
 
     def explain(

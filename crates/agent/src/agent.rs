@@ -134,11 +134,12 @@ pub async fn run(
     }
     let config = config.with_detected_capacity();
     let client = links::client(&config, &env).map_err(Error::Controllers)?;
-    let (store, loaded) = Store::open(&config.data_dir, &env)?;
+    let (mut store, loaded) = Store::open(&config.data_dir, &env)?;
     let (events, incoming) = EventSender::channel(EVENT_QUEUE_SIZE);
     let (reports, reports_rx) = watch::channel(StatusReports::new());
     monitor.reports.get_or_init(|| reports_rx.clone());
     let backends = backends(&config, &store, loaded.host.uid, &env)?;
+    store.shared_records.clone_from(&backends.shared_records);
     let (measured, utilization) = watch::channel(None);
     let measure = || utilization::measure(config.data_dir.clone(), env.blocking, measured);
     let _sampler = backends.is_local.then(measure).map(ScopedTask::spawn);
@@ -147,6 +148,8 @@ pub async fn run(
     let secrets = SecretStore::open(client.clone(), loaded.host.uid, &config, instances);
     let host = LocalHost {
         uid: loaded.host.uid,
+        agent_epoch: backends.shared_records.as_ref().map_or(0, |_| loaded.host.starts),
+        listeners: backends.listeners.clone(),
         boot_id: table::boot_id(),
         environment: HostEnvironment::new(&config),
         runner: backends.runner.clone(),
@@ -415,6 +418,7 @@ impl Agent {
             utilization: None,
             accepts_partial: true,
             driver_errors: Default::default(),
+            agent_epoch: self.host.agent_epoch,
         }
     }
 }

@@ -19,6 +19,7 @@ mod container;
 mod engine;
 mod health;
 mod output;
+mod preflight;
 mod registry;
 mod volumes;
 
@@ -64,6 +65,8 @@ const KILLED: i64 = 128 + 9;
 pub struct DockerDriver {
     shared: Arc<DockerState>,
     slots: Mutex<BTreeMap<(u32, u64), Arc<Slot>>>,
+    /// Locked while the one container exists with which future starts are checked.
+    preflight: tokio::sync::Mutex<()>,
     _health: ScopedTask,
 }
 
@@ -130,18 +133,21 @@ impl DockerDriver {
         Ok(DockerDriver {
             shared,
             slots,
+            preflight: Default::default(),
             _health,
         })
     }
 
-    /// Checks the settings of a future start, and pulls its image. `secret` has the registry's credentials, if any.
+    /// Pulls the image of a future start, and has the engine check its container. `secret` has the registry's credentials, if any.
     pub(crate) async fn prefetch(&self, next: &Prefetch, secret: &[u8]) -> Result<(), String> {
-        let has_port = |name: &str| next.ports.iter().any(|port| port == name);
-        let image = container::check_settings(&next.container_settings, has_port)?;
-        for mount in next.container.iter().flat_map(|options| &options.mounts) {
-            self.shared.host.allowed_mount(&mount.host)?;
-        }
-        self.shared.ensure_image(image, secret).await.map(drop)
+        let body = preflight::describe(next, &self.shared.dir, &self.shared.host)?;
+        self.shared
+            .ensure_image(body.image.as_deref().unwrap_or_default(), secret)
+            .await?;
+        let _turn = self.preflight.lock().await;
+        let name = format!("holdfast-{}-check", self.shared.host.owner);
+        let checked = self.shared.engine.check(&name, body).await;
+        checked.map_err(|error| format!("cannot create the container: {error}"))
     }
 
     /// Returns the digest that an image has in its registry, or nothing if it was built on this host.

@@ -15,12 +15,13 @@ use proto::driver::driver_client::DriverClient;
 use proto::driver::driver_server::Driver;
 use proto::driver::sandboxes_client::SandboxesClient;
 use proto::driver::{LaunchRequest, ListRequest, ListResponse, Process, State, StopRequest, StopResponse};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Response, Status};
 use types::limits::SERVICE_TEXT_BYTES;
 
 use crate::access::InstanceAccess;
+use crate::cluster::{HostListeners, SharedRecords};
 use crate::command_runner::{CommandRunner, ProcessRunner};
 use crate::config::Config;
 use crate::docker::DockerDriver;
@@ -57,6 +58,10 @@ pub struct Backends {
     pub is_local: bool,
     /// Notified when a poll would find that an instance has exited.
     pub exited: Arc<Notify>,
+    /// Where the records are shared, if other agents may take over.
+    pub shared_records: Option<Arc<dyn SharedRecords>>,
+    /// Receives the services' listeners, if the cluster routes to them.
+    pub listeners: Option<watch::Sender<HostListeners>>,
 }
 
 impl Backends {
@@ -70,6 +75,8 @@ impl Backends {
             runner: Arc::new(ProcessRunner(env.clone())),
             is_local: false,
             exited: Arc::default(),
+            shared_records: None,
+            listeners: None,
         }
     }
 

@@ -93,9 +93,9 @@ impl SecretValues {
         self.references == instance.secrets() && self.restore_epoch == StartId(instance.start).restore_epoch()
     }
 
-    /// Whether they differ from those of an instance's assigned start at most in secrets that are reloaded.
+    /// Whether they differ from those of an instance's assigned start at most in secrets that need no restart.
     pub fn can_run(&self, instance: &Instance) -> bool {
-        let fixed = |secret: &&SecretRef| !secret.reload;
+        let fixed = |secret: &&SecretRef| !secret.reload && !secret.registry;
         let assigned = instance.secrets().iter().filter(fixed);
         !self.references.is_empty()
             && self.references.iter().filter(fixed).eq(assigned)

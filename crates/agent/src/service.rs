@@ -21,7 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::v1::{Fence, GroupView, HostOrders, Launch, Order, SecretRef};
+use proto::v1::{Fence, GroupView, HostOrders, Launch, Listener, Order, SecretRef};
 use types::injected_bug::{self, InjectedBug};
 
 use crate::attempts::Attempts;
@@ -60,6 +60,9 @@ pub struct Service {
     /// The digest of the template that last passed its probe. Its files are kept, however many broken ones follow it.
     #[prost(fixed64, tag = "10")]
     pub last_ready_template: u64,
+    /// See `HostOrders.listeners`.
+    #[prost(message, repeated, tag = "11")]
+    pub listeners: Vec<Listener>,
 }
 
 /// The last instance that was assigned to a data directory. All fields are empty if that is unknown.
@@ -175,6 +178,7 @@ impl Service {
         self.track_directories();
         self.erase = message.erase;
         self.groups = message.groups;
+        self.listeners = message.listeners;
         self.cluster = cluster;
         self.fence = fence;
         self.namespace = message.namespace;
@@ -194,6 +198,7 @@ impl Service {
     pub fn unassign(&mut self) {
         self.erase = Vec::new();
         self.groups = Vec::new();
+        self.listeners = Vec::new();
         for instance in self.instances.values_mut() {
             instance.assignment = None;
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use env::Env;
 use futures::FutureExt;
+use tokio::sync::watch;
 
 use crate::access::InstanceAccess;
 use crate::agent::Stop;
@@ -13,6 +14,7 @@ use crate::drivers::{self, Backends, Drivers};
 use crate::error::Error;
 use crate::monitor::Monitor;
 use crate::sandbox::SandboxDriver;
+use crate::shared::{HostListeners, HostRecords, SharedRecords};
 use crate::store::Store;
 
 /// Runs an agent until `stop` completes. Instances keep running afterwards.
@@ -32,17 +34,35 @@ pub async fn run_monitored(
     crate::agent::run(config, env, monitor, open, stop).await
 }
 
-/// Like [`run_monitored`] for a Kubernetes cluster. `open` creates its only driver from the host's ID.
+/// A turn of one of several agents that serve a host.
+pub struct Turn {
+    /// What its predecessors have left, with this agent's fencing token.
+    pub records: HostRecords,
+    /// Where it saves changes.
+    pub shared: Arc<dyn SharedRecords>,
+}
+
+/// Like [`run_monitored`] for a Kubernetes cluster. `open` creates its only driver from the host's ID and the services' listeners.
+/// With a `turn`, the data directory is only scratch space.
 pub async fn run_kubernetes<D: SandboxDriver + InstanceAccess>(
-    config: Config,
+    mut config: Config,
     env: Env,
     monitor: Monitor,
-    open: impl FnOnce(u64) -> D,
+    turn: Option<Turn>,
+    open: impl FnOnce(u64, watch::Receiver<HostListeners>) -> D,
     stop: impl Future<Output = Stop>,
 ) -> Result<(), Error> {
+    if let Some(turn) = &turn {
+        config.data_dir = turn.records.write(&config.data_dir)?;
+    }
     let open = |_: &Config, _: &Store, uid, env: &Env| {
-        let mut backends = Backends::new(Drivers::new(), env);
-        let driver = Arc::new(open(uid));
+        let (listeners, published) = watch::channel(HostListeners::new());
+        let mut backends = Backends {
+            shared_records: turn.map(|turn| turn.shared),
+            listeners: Some(listeners),
+            ..Backends::new(Drivers::new(), env)
+        };
+        let driver = Arc::new(open(uid, published));
         backends.add_builtin(KUBERNETES, driver.clone());
         backends.add_extended(KUBERNETES, driver);
         backends.sandboxed.insert(KUBERNETES.to_owned());

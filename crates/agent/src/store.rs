@@ -22,10 +22,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use env::{Blocking, Env};
 use rustix::fs::{FlockOperation, flock};
 
+use crate::cluster::{self, SharedRecords};
 use crate::error::Error;
 use crate::exec::record::StartRecord;
 use crate::files::{self, FileError, io_error};
@@ -103,6 +105,8 @@ pub struct Store {
     dir: PathBuf,
     blocking: Blocking,
     lock: File,
+    /// Also receives each change to a service, if other agents may take over.
+    pub shared_records: Option<Arc<dyn SharedRecords>>,
 }
 
 /// The state loaded from the data directory at startup.
@@ -151,6 +155,26 @@ fn names(dir: &Path) -> Result<Vec<String>, FileError> {
     names.map_err(io_error("read", dir))
 }
 
+/// Locks a data directory for as long as the file is open.
+pub fn lock(dir: &Path) -> Result<File, Error> {
+    let path = dir.join("LOCK");
+    let lock = File::create(&path).map_err(io_error("create", &path))?;
+    flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.to_owned()))?;
+    Ok(lock)
+}
+
+/// Returns the identity in a data directory, if it has one.
+pub fn read_host(dir: &Path) -> Result<Option<Host>, Error> {
+    match (
+        files::read(&dir.join("host")),
+        files::read(&dir.join("host-copy")),
+    ) {
+        (Ok(Some(host)), _) | (_, Ok(Some(host))) => Ok(Some(host)),
+        (Ok(None), _) => Ok(None),
+        (Err(error), _) => Err(Error::Identity(error)),
+    }
+}
+
 impl Drop for Store {
     fn drop(&mut self) {
         // Closing the file is not enough while a child that has just been forked still shares it.
@@ -164,22 +188,14 @@ impl Store {
         fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         // Instance records hold this path, so it must not depend on the next agent's working directory.
         let dir = dir.canonicalize().map_err(io_error("resolve", dir))?;
-        let path = dir.join("LOCK");
-        let lock = File::create(&path).map_err(io_error("create", &path))?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.clone()))?;
-        let path = dir.join("host");
-        let copy = dir.join("host-copy");
-        let mut host: Host = match (files::read(&path), files::read(&copy)) {
-            (Ok(Some(host)), _) | (_, Ok(Some(host))) => host,
-            (Ok(None), _) => Host::default(),
-            (Err(error), _) => return Err(Error::Identity(error)),
-        };
+        let lock = lock(&dir)?;
+        let mut host = read_host(&dir)?.unwrap_or_default();
         if host.uid == 0 {
             host.uid = env.rng.nonzero();
         }
         host.starts += 1;
-        files::write(&copy, &host)?;
-        files::write(&path, &host)?;
+        files::write(&dir.join("host-copy"), &host)?;
+        files::write(&dir.join("host"), &host)?;
         let records = files::read_all(&dir.join("services"))?.into_iter();
         let mut services = records
             .filter_map(|(name, service)| Some((name.parse().ok()?, service)))
@@ -190,6 +206,7 @@ impl Store {
             dir,
             blocking: env.blocking,
             lock,
+            shared_records: None,
         };
         let templates = store.load_templates(&services);
         Ok((
@@ -262,6 +279,7 @@ impl Store {
 
     /// Persists a service.
     pub async fn save(&self, space: u32, service: &Service) -> Result<(), FileError> {
+        self.share(space, Some(service)).await?;
         let path = self.path(space);
         let service = service.clone();
         self.run(&path, move |path| files::write(path, &service)).await
@@ -269,7 +287,16 @@ impl Store {
 
     /// Deletes a service's record.
     pub async fn remove(&self, space: u32) -> Result<(), FileError> {
+        self.share(space, None).await?;
         self.run(&self.path(space), files::remove).await
+    }
+
+    async fn share(&self, space: u32, service: Option<&Service>) -> Result<(), FileError> {
+        let Some(records) = &self.shared_records else {
+            return Ok(());
+        };
+        let saved = records.save(space, service.map(cluster::encode)).await;
+        saved.map_err(io_error("share", &self.path(space)))
     }
 
     fn path(&self, space: u32) -> PathBuf {

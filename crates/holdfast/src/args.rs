@@ -174,6 +174,8 @@ pub enum Command {
     Lb(command::lb::Args),
     /// Run the admission webhook, which asks the guard before Kubernetes disrupts an instance
     Webhook(command::webhook::Args),
+    /// Run the Kubernetes operator, which manages services through HoldfastService resources
+    Operator(command::operator::Args),
     /// Create, verify, schedule and prune snapshots
     #[command(alias = "snapshots")]
     Snapshot(Box<command::snapshot::Args>),

@@ -23,6 +23,7 @@ mod monitoring;
 pub mod namespaces;
 pub mod nodes;
 pub mod operation;
+pub mod operator;
 pub mod partitions;
 pub mod rebalance;
 pub mod recipe;
@@ -101,6 +102,7 @@ pub fn run(args: Args) -> Result {
         Command::Agent(args) => on_one_thread(agent::run(args, global))?,
         Command::Lb(args) => on_all_threads(lb::run(args, global))?,
         Command::Webhook(args) => on_one_thread(webhook::run(args, global))?,
+        Command::Operator(args) => on_one_thread(operator::run(args, global))?,
         Command::Completions(args) => completions::run(&args),
         Command::Context(args) => context::run(args, &global, &output),
         Command::Auth(args) => on_one_thread(auth::run(session(&global, output)?, args))?,

@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     // These commands warn in their log, once it has started.
     let has_log = matches!(
         args.command,
-        Command::Serve(_) | Command::Agent(_) | Command::Lb(_) | Command::Webhook(_)
+        Command::Serve(_) | Command::Agent(_) | Command::Lb(_) | Command::Webhook(_) | Command::Operator(_)
     );
     if !has_log && let Some(warning) = variables::empty_warning() {
         eprintln!("warning: {warning}");

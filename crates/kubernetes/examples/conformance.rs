@@ -30,7 +30,11 @@ struct Cluster {
 impl Fixture for Cluster {
     async fn open(&mut self) -> Arc<dyn Driver> {
         Arc::new(Preparing {
-            driver: KubernetesDriver::start(self.config.clone(), self.host),
+            driver: KubernetesDriver::start(
+                self.config.clone(),
+                self.host,
+                tokio::sync::watch::channel(Default::default()).1,
+            ),
             image: self.image.clone(),
         })
     }

@@ -11,11 +11,14 @@
 //! - A start script is written only to the Pod whose UID is in the record. That Pod is never created again.
 //! - A start that may have run is reported as ended only on evidence. The absence of its Pod is none.
 //! - A claim is deleted only by `EraseVolume`.
+//! - Once an agent has stamped a record, a Pod or a Service with its epoch, or has run a command in a Pod, no earlier agent
+//!   changes it or runs a command there.
 
 mod access;
-pub(crate) mod api;
+pub mod api;
 mod exec;
 mod lifecycle;
+mod listeners;
 mod logs;
 mod manifest;
 mod record;
@@ -28,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::ResponseStream;
+use agent::shared::HostListeners;
 use async_trait::async_trait;
 use proto::driver::driver_server::Driver;
 use proto::driver::sandboxes_server::Sandboxes;
@@ -36,6 +40,7 @@ use proto::driver::{
     ListRequest, ListResponse, LogChunk, LogsRequest, PrepareRequest, Process, PublishRequest,
     SandboxResponse, StopRequest, StopResponse, WriteFileRequest,
 };
+use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
@@ -66,9 +71,14 @@ pub struct KubernetesDriver {
 
 impl KubernetesDriver {
     /// Starts to manage the objects of the host with this ID. It needs no response from the API server yet.
-    pub fn start(config: DriverConfig, host: u64) -> KubernetesDriver {
+    pub fn start(config: DriverConfig, host: u64, listeners: Receiver<HostListeners>) -> KubernetesDriver {
         let store = Arc::new(Store::new(config, host));
-        let watcher = tokio::spawn(watch::run(store.clone()));
+        let shared = store.clone();
+        let watcher = tokio::spawn(async move {
+            // Both need the fencing token of the first call. The sender is part of the store.
+            let _ = shared.own_epoch.subscribe().wait_for(|epoch| *epoch > 0).await;
+            tokio::join!(watch::run(&shared), listeners::run(&shared, listeners));
+        });
         KubernetesDriver { store, watcher }
     }
 
@@ -197,8 +207,8 @@ impl Sandboxes for KubernetesDriver {
 
     async fn publish(&self, request: Request<PublishRequest>) -> Result<Response<SandboxResponse>, Status> {
         let request = request.into_inner();
-        self.store.admit(&request.call).await?;
-        lifecycle::publish(&self.store, request).await?;
+        let epoch = self.store.admit(&request.call).await?;
+        lifecycle::publish(&self.store, epoch, request).await?;
         Ok(Response::new(SandboxResponse {}))
     }
 

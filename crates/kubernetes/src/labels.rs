@@ -8,6 +8,10 @@ pub const HOST: &str = "holdfast.io/host";
 pub const NAMESPACE: &str = "holdfast.io/namespace";
 /// Label and annotation with the service's name. The label's value may be shortened.
 pub const SERVICE: &str = "holdfast.io/service";
+/// Label with the ID of the service's key space, which unlike its name is never reused.
+pub const SPACE: &str = "holdfast.io/space";
+/// Label of the ConfigMaps with a host's records. Its value is derived from the host's name.
+pub const AGENT: &str = "holdfast.io/agent";
 /// Label with the instance's component. Absent for a service without components.
 pub const COMPONENT: &str = "holdfast.io/component";
 /// Label with the instance's shard. Absent for a service without components.
@@ -25,6 +29,10 @@ pub const INCARNATION: &str = "holdfast.io/incarnation";
 pub const HOLDER: &str = "holdfast.io/holder";
 /// Annotation of that claim or ConfigMap, with the record of the last start.
 pub const RECORD: &str = "holdfast.io/record";
+/// Annotation of a Pod or a Service, with the highest fencing token of an agent that has managed it.
+pub const EPOCH: &str = "holdfast.io/epoch";
+/// Annotation of a listener's Service, with its name in the namespace of a `HoldfastService`.
+pub const ALIAS: &str = "holdfast.io/alias";
 /// Annotation by which an operator confirms that a lost Pod no longer runs. Its value is the Pod's name.
 pub const CONFIRMED_STOPPED: &str = "holdfast.io/confirmed-stopped";
 

@@ -21,7 +21,9 @@ use std::time::Duration;
 use env::Env;
 
 pub use self::monitor::Monitor;
-use self::reviewer::Clusters;
+pub use self::review::{Request, User, Verdict};
+use self::reviewer::{Clusters, Disruptions};
+pub use self::server::Reviewer;
 use self::server::Server;
 
 /// Time limit for a call to the guard, with its retries. It ends before the review's own limit, so that a denial
@@ -37,13 +39,13 @@ pub struct Config {
     pub cert: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// If set, clients must present a certificate from one of these authorities. Otherwise, anyone who reaches the
-    /// port can take permits, and thereby restart instances, in the name of any Kubernetes user.
+    /// If set, clients must present a certificate from one of these authorities. Without this or a token, anyone who
+    /// reaches the port can take permits, and thereby restart instances, in the name of any Kubernetes user.
     pub client_ca: Option<PathBuf>,
     /// If not empty, a client's certificate must have one of these common names.
     pub client_names: Vec<String>,
-    /// The Kubernetes users of agents. Their requests are always admitted.
-    pub agent_users: Vec<String>,
+    /// If not empty, reviews are served at `/validate/TOKEN` only, which authenticates an API server without a certificate.
+    pub token: String,
 }
 
 /// Why the webhook cannot start.
@@ -57,24 +59,33 @@ pub enum Error {
     Listen(String, std::io::Error),
 }
 
+/// Returns the reviewer that asks the guard about disruptions. The requests of `agent_users` are always admitted.
+pub fn disruptions(
+    holdfast: holdfast_client::Client,
+    kubernetes: kube::Client,
+    agent_users: Vec<String>,
+) -> Arc<dyn Reviewer> {
+    let backend = Arc::new(Clusters { holdfast, kubernetes });
+    Arc::new(Disruptions { backend, agent_users })
+}
+
 /// Serves admission reviews until `stop` completes, and then finishes those in flight.
 pub async fn run(
     config: Config,
     env: Env,
-    holdfast: holdfast_client::Client,
-    kubernetes: kube::Client,
+    reviewer: Arc<dyn Reviewer>,
     monitor: Monitor,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let address = config.listen.clone();
-    if config.client_ca.is_none() {
+    if config.client_ca.is_none() && config.token.is_empty() {
         tracing::warn!(
             address,
-            "clients are not authenticated, so anyone who reaches this address can restart instances; \
-             set --tls-client-ca"
+            "clients are not authenticated, so anyone who reaches this address can pose as the API server; \
+             set --tls-client-ca or --path-token-file"
         );
     }
-    let server = Server::new(config, Arc::new(Clusters { holdfast, kubernetes }), monitor)?;
+    let server = Server::new(config, reviewer, monitor)?;
     let listening = env.net.listen(&address).await;
     let listener = listening.map_err(|error| Error::Listen(address, error))?;
     tracing::info!(address = listener.local_address(), "serving admission reviews");

@@ -314,6 +314,9 @@ impl Agents for Service {
         };
         check_rename(&core, &hello).await?;
         let host = register(&core, &self.services, hello.clone()).await?;
+        if self.services.hosts.is_superseded(host, &hello) {
+            return Err(Status::aborted("another agent has taken over this host"));
+        }
         tracing::info!(host, name = hello.name, "host connected");
         let connection = self.services.hosts.connect(host, hello);
         self.services.requests.add_all();

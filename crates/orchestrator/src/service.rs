@@ -6,6 +6,7 @@
 //! service's partition.
 
 mod access;
+mod allowances;
 mod apply;
 mod capacity;
 mod change;
@@ -46,6 +47,7 @@ use proto::v1::secrets_server::SecretsServer;
 use proto::v1::services_server::{Services, ServicesServer};
 use service_machine::command as commands;
 use service_machine::guard::Initiator;
+use service_machine::managed::ManagingResource;
 use service_machine::{Change, Family, Instance, Spec};
 use tonic::{Request, Status};
 use watch::Hub;
@@ -69,6 +71,10 @@ pub struct Service {
     force: bool,
     /// Who has requested the current change, if that is not the caller of the current task.
     initiator: Option<Initiator>,
+    /// The resource on whose behalf the current request applies or deletes a service.
+    managed_by: Option<ManagingResource>,
+    /// Whether the current request takes a service over.
+    take_over: bool,
 }
 
 /// Registers these services with the kernel.
@@ -86,6 +92,8 @@ pub(crate) fn register(
         store,
         force: false,
         initiator: None,
+        managed_by: None,
+        take_over: false,
     };
     registry.grpc(v1::volumes_server::VolumesServer::new(service.clone()));
     registry.grpc(v1::rollouts_server::RolloutsServer::new(service.clone()));
@@ -206,6 +214,7 @@ impl Services for Service {
     async fn apply(&self, request: Request<v1::ApplyServiceRequest>) -> RpcResult<v1::ApplyServiceResponse> {
         let service = self.for_request(&request);
         let request = request.into_inner();
+        let service = service.on_behalf_of(request.managed_by.as_ref(), request.take_over)?;
         let session = self.session(request.session)?;
         let response = apply::apply(&service, request, session).await;
         if let (Ok(response), Ok(call)) = (&response, auth::current()) {
@@ -241,7 +250,9 @@ impl Services for Service {
         let request = request.into_inner();
         let desired = request.desired;
         let change = Change::SetDesired(commands::SetDesired { desired });
-        self.change_in(&request.namespace, &request.name, change, request.session)
+        self.clone()
+            .on_behalf_of(request.managed_by.as_ref(), request.take_over)?
+            .change_in(&request.namespace, &request.name, change, request.session)
             .await
     }
 

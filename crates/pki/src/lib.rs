@@ -200,7 +200,8 @@ impl Authority {
             .map_err(|error| Error::Invalid(format!("cannot use {}: {error}", path.display())))
     }
 
-    fn from_pem(bundle: String, key_pem: String) -> Result<Authority, Error> {
+    /// Parses a key, whose certificate must be in `bundle`.
+    pub fn from_pem(bundle: String, key_pem: String) -> Result<Authority, Error> {
         let key = Key::from_pem(&key_pem)?;
         let pems: Vec<Pem> = Pem::iter_from_buffer(bundle.as_bytes())
             .map_while(Result::ok)
@@ -259,6 +260,11 @@ impl Authority {
     /// The CA's certificate, in PEM.
     pub fn cert(&self) -> &str {
         &self.files.cert
+    }
+
+    /// The CA's private key, in PEM.
+    pub fn key(&self) -> &str {
+        &self.files.key
     }
 
     /// The CA's distinguished name.

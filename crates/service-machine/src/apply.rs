@@ -23,6 +23,7 @@ use types::limits;
 
 use crate::change::{ChangePlan, PlanKind, PlanState};
 use crate::guard::Initiator;
+use crate::managed::Requester;
 use crate::record::SERVICE;
 use crate::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate_text};
 use guard::GuardEdit;
@@ -67,7 +68,7 @@ pub(crate) fn apply(
         specs: BTreeMap::new(),
         bumps_generation: !is_job_change(change),
     };
-    let result = dispatch(&mut edit, change)?;
+    let result = dispatch(&mut edit, change, command.requester())?;
     if let Some(policies) = command.policies.as_ref().filter(|_| edit.stored.is_none()) {
         edit.set_policies(policies)?;
     }
@@ -78,10 +79,14 @@ pub(crate) fn apply(
 }
 
 /// Runs the handler of a change.
-fn dispatch(edit: &mut Edit<'_, '_>, change: &Change) -> Result<CommandResult, CommandError> {
+fn dispatch(
+    edit: &mut Edit<'_, '_>,
+    change: &Change,
+    requester: Requester<'_>,
+) -> Result<CommandResult, CommandError> {
     match change {
-        Change::Apply(request) => edit.apply(request),
-        Change::SetDesired(request) => edit.set_desired(request),
+        Change::Apply(request) => edit.apply_as(requester, request),
+        Change::SetDesired(request) => edit.set_desired(requester, request),
         Change::Scale(request) => edit.scale(request),
         Change::Rollback(request) => edit.rollback(request),
         Change::Restart(request) => edit.restart(request),

@@ -10,6 +10,7 @@ use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
 use super::guard::Initiator;
 use super::load::{Load, Report};
+use super::managed::{ManagingResource, Requester};
 use super::operation::Operation;
 use super::record::{Instance, InstanceIntent, Status};
 use super::spec::Spec;
@@ -42,6 +43,12 @@ pub struct ServiceCommand {
     /// If the command creates the service, its first copy of the cluster policies.
     #[prost(message, optional, tag = "102")]
     pub policies: Option<SetPolicies>,
+    /// The resource on whose behalf the service is applied or deleted.
+    #[prost(message, optional, tag = "103")]
+    pub managed_by: Option<ManagingResource>,
+    /// See `holdfast.v1.ApplyServiceRequest.take_over`.
+    #[prost(bool, tag = "104")]
+    pub take_over: bool,
 }
 
 impl From<Change> for ServiceCommand {
@@ -197,6 +204,14 @@ pub enum Change {
 }
 
 impl ServiceCommand {
+    /// Who applies or deletes the service.
+    pub fn requester(&self) -> Requester<'_> {
+        Requester {
+            resource: self.managed_by.as_ref(),
+            takes_over: self.take_over,
+        }
+    }
+
     /// Whether applying the command a second time, even after other commands, is harmless. Commands that set a
     /// desired state do not qualify, because they would overwrite a newer one.
     pub fn is_repeatable(&self) -> bool {

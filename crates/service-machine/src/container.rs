@@ -70,6 +70,7 @@ impl Launch {
             || (other.driver == DRIVER
                 && self.pinned_settings() == other.pinned_settings()
                 && self.container == other.container
+                && (&self.user, &self.limits) == (&other.user, &other.limits)
                 && self.registry_secret() == other.registry_secret())
     }
 
@@ -78,9 +79,26 @@ impl Launch {
         self.secrets.iter().find(|secret| secret.registry)
     }
 
-    /// Whether an agent before protocol 5 would ignore one of its container's options.
+    /// Whether it differs from `old` at most in its registry's credentials, which only a pull uses. The first secret gives an
+    /// instance its private directory, so that one needs a restart.
+    pub(crate) fn has_process_of(&self, old: &Launch) -> bool {
+        let without_credentials = |launch: &Launch| {
+            let mut launch = launch.clone();
+            launch.secrets.retain(|secret| !secret.registry);
+            launch
+        };
+        self == old
+            || (self.registry_secret() != old.registry_secret()
+                && self.secrets.is_empty() == old.secrets.is_empty()
+                && without_credentials(self) == without_credentials(old))
+    }
+
+    /// Whether an agent before protocol 5 would ignore one of its container's or Pod's options.
     pub fn has_container_options(&self) -> bool {
-        self.container.is_some() || self.registry_secret().is_some()
+        let pod = self.kubernetes.as_ref();
+        self.container.is_some()
+            || self.registry_secret().is_some()
+            || pod.is_some_and(|pod| pod.needs_allowances())
     }
 }
 

@@ -92,7 +92,8 @@ impl Spec {
         let reloads = self.hooks.contains_key(hook::RECONFIGURE);
         let launch = self.launch_for(ordinal);
         let old_launch = old.launch_for(ordinal);
-        let has_same_process = launch == old_launch || (reloads && launch.can_reload(&old_launch));
+        let has_same_process =
+            launch.has_process_of(&old_launch) || (reloads && launch.can_reload(&old_launch));
         !has_same_process || (self.files != old.files && !reloads)
     }
 
@@ -280,7 +281,7 @@ impl Launch {
     fn can_reload(&self, old: &Launch) -> bool {
         let without_reloaded = |launch: &Launch| {
             let mut launch = launch.clone();
-            launch.secrets.retain(|secret| !secret.reload);
+            launch.secrets.retain(|secret| !secret.reload && !secret.registry);
             launch
         };
         let has_mount =

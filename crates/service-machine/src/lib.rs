@@ -25,6 +25,7 @@ pub mod guard;
 mod invariant;
 pub mod job;
 pub mod load;
+pub mod managed;
 pub mod operation;
 pub mod policy;
 pub mod read;

@@ -58,6 +58,29 @@ pub struct KubernetesOptions {
     /// Labels that the Pod's node must have.
     #[prost(btree_map = "string, string", tag = "5")]
     pub node_selector: BTreeMap<String, String>,
+    /// The Pod's service account. Empty for none.
+    #[prost(string, tag = "6")]
+    pub service_account: String,
+    #[prost(string, repeated, tag = "7")]
+    pub image_pull_secrets: Vec<String>,
+    /// Each is `KEY[=VALUE][:EFFECT]`.
+    #[prost(string, repeated, tag = "8")]
+    pub tolerations: Vec<String>,
+    #[prost(btree_map = "string, string", tag = "9")]
+    pub annotations: BTreeMap<String, String>,
+    #[prost(string, tag = "10")]
+    pub priority_class: String,
+}
+
+impl KubernetesOptions {
+    /// Whether it has an option that its namespace must be allowed, and that an agent before protocol 5 would ignore.
+    pub fn needs_allowances(&self) -> bool {
+        !self.service_account.is_empty()
+            || !self.image_pull_secrets.is_empty()
+            || !self.tolerations.is_empty()
+            || !self.annotations.is_empty()
+            || !self.priority_class.is_empty()
+    }
 }
 
 /// The order and the speed of a service's change plans.

@@ -31,6 +31,7 @@ use bytes::Bytes;
 pub use self::endpoint::Endpoint;
 use super::drill::DrillHistory;
 use super::job::Jobs;
+use super::managed::ManagingResource;
 use super::policy::Permit;
 use super::reason::{ReasonKind, StopReason};
 use super::spec::{Mode, Spec};
@@ -160,6 +161,9 @@ pub struct Service {
     /// The latest run of [`Spec::before_update`].
     #[prost(message, optional, tag = "17")]
     pub prerequisite: Option<Prerequisite>,
+    /// The Kubernetes resource that manages it, or last did.
+    #[prost(message, optional, tag = "18")]
+    pub managed_by: Option<ManagingResource>,
 }
 
 /// The controller that manages a service.

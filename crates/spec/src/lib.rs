@@ -10,6 +10,7 @@ mod diff;
 mod error;
 mod file;
 mod foreign;
+mod lists;
 mod node;
 mod parse;
 pub mod policy;

@@ -4,7 +4,7 @@
 
 use crate::file::COMPONENT_FIELDS;
 use crate::node::Node;
-use crate::{FieldError, File, Syntax};
+use crate::{FieldError, File, Syntax, lists};
 use saphyr::{MarkedYaml, Scalar, YamlData, YamlLoader};
 use serde_json::Number;
 use std::sync::Arc;
@@ -44,7 +44,8 @@ impl Document {
             })?;
             let mut document = empty();
             let root = Spanned::new(0..0, DeValue::Table(table.into_inner()));
-            document.root = document.load_toml(text, "", 1, &root)?;
+            let root = document.load_toml(text, "", 1, &root)?;
+            document.root = lists::to_tables(root, "", &mut document.lines)?;
             return Ok(vec![document]);
         }
         let text = join_surrogate_pairs(text);
@@ -65,7 +66,8 @@ impl Document {
         let mut documents = Vec::new();
         for root in roots {
             let mut document = empty();
-            document.root = document.load_yaml("", root.span.start.line(), &root)?;
+            let root = document.load_yaml("", root.span.start.line(), &root)?;
+            document.root = lists::to_tables(root, "", &mut document.lines)?;
             if let Node::Table(fields) = &mut document.root {
                 // As in Docker Compose, such keys only hold anchors.
                 fields.retain(|(name, _)| !name.starts_with("x-"));

@@ -3,6 +3,7 @@
 mod artifacts;
 mod components;
 mod entities;
+mod schema;
 mod sites;
 mod spellings;
 mod version_gates;
@@ -61,6 +62,7 @@ fn reference_examples_have_every_field() {
         "b": json(COMPONENTS_EXAMPLE),
         "c": json(SITES_EXAMPLE),
         "d": json(ENTITIES_EXAMPLE),
+        "e": json(include_str!("../../../examples/services/pod-options.toml")),
     });
     let mut omitted = Vec::new();
     names(&json, &mut omitted);

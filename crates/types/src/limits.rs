@@ -330,6 +330,10 @@ pub const CONTAINER_MOUNTS: usize = 32;
 pub const HOST_NAMES: usize = 64;
 /// Maximum number of patterns for the host names of a namespace.
 pub const ALLOWED_HOST_NAMES: usize = 256;
+/// Maximum number of patterns in each list of a namespace's allowances.
+pub const ALLOWANCES: usize = 256;
+/// Maximum number of a Pod's pull secrets, of its tolerations and of its annotations.
+pub const POD_OPTIONS: usize = 32;
 /// Number of a service's listen addresses for which conflicts with other services are reported.
 pub const CLAIMED_ADDRESSES: usize = 64;
 /// Maximum number of queued or running jobs per service.

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use env::Env;
+use tokio::sync::watch;
 
 use super::InstanceKey;
 use crate::backup::Transfer;
+use crate::cluster::HostListeners;
 use crate::command_runner::CommandRunner;
 use crate::config::Config;
 use crate::docker::DockerDriver;
@@ -31,6 +33,10 @@ pub struct LocalHost {
     pub runner: Arc<dyn CommandRunner>,
     pub docker: Option<Arc<DockerDriver>>,
     pub transfer: Transfer,
+    /// See `HostHello.agent_epoch`.
+    pub agent_epoch: u64,
+    /// See `Backends::listeners`.
+    pub listeners: Option<watch::Sender<HostListeners>>,
 }
 
 impl LocalHost {

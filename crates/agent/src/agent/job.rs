@@ -12,7 +12,7 @@ use std::sync::Arc;
 use proto::driver::driver_server::Driver;
 use proto::driver::{Container, LaunchRequest, Mount, Process, StopRequest};
 use proto::v1::{ArchiveFile, Launch};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response};
 use types::limits::HOST_LAUNCHES;
 
@@ -24,12 +24,14 @@ use super::host::LocalHost;
 use super::observations::Observations;
 use super::state::InstanceView;
 use super::{InstanceKey, RETRY_DELAY};
-use crate::backup::archive::{InstanceDirectory, flush_spool};
+use crate::access::while_running;
+use crate::backup::archive::{InstanceDirectory, flush_spool, upload_spool};
 use crate::disk::{self, PrepareError};
 use crate::drivers;
 use crate::expand::expand_command;
 use crate::group::files;
 use crate::group::hooks::create_owned_directory;
+use crate::sandbox::Sandbox;
 use crate::secrets;
 use crate::step::{ObservedState, Step};
 
@@ -90,7 +92,13 @@ impl StepRunner {
     }
 
     /// Stops the instance. With `forget`, the driver also deletes its record of it.
-    pub fn stop(&self, drivers: &DriverSet, instance: InstanceView<'_>, forget: bool) -> Job {
+    pub fn stop(
+        &self,
+        drivers: &DriverSet,
+        instance: InstanceView<'_>,
+        sandbox: Option<Arc<Sandbox>>,
+        forget: bool,
+    ) -> Job {
         let last = instance.observed().start().unwrap_or(instance.start());
         let (call, start) = drivers.call(instance.key, last, "stop");
         let request = StopRequest {
@@ -104,14 +112,23 @@ impl StepRunner {
         };
         let driver = find_driver(drivers, instance);
         let leftovers = self.kill_commands(instance);
-        let archived = self.flush_archive(drivers, instance);
+        let is_reachable = sandbox.is_some() || drivers.sandbox_driver(&instance.record.driver).is_none();
+        let spool = self.spool(instance, sandbox).filter(|_| is_reachable);
         Box::pin(async move {
-            driver?
-                .stop(Request::new(request))
-                .await
-                .map_err(describe_status)?;
+            let driver = driver?;
+            let stopped = driver.stop(Request::new(request));
+            // A sandbox waits for its spool to be emptied, and is out of reach afterwards.
+            let inside = spool.clone().filter(|(spool, _)| spool.sandbox.is_some());
+            let uploads = async {
+                if let Some((spool, group)) = inside {
+                    upload_spool(spool, group, watch::Sender::default()).await;
+                }
+            };
+            while_running(stopped, uploads).await.map_err(describe_status)?;
             leftovers.await;
-            archived.await;
+            if let Some((spool, group)) = spool.filter(|(spool, _)| spool.sandbox.is_none()) {
+                flush_spool(spool, group).await;
+            }
             Ok(if forget {
                 ObservedState::Absent
             } else {
@@ -157,38 +174,40 @@ impl StepRunner {
         drop(self.launches.acquire_many(HOST_LAUNCHES as u32).await);
     }
 
-    /// Uploads what an instance has spooled up to its exit. The files of a sandbox are out of reach by then.
-    fn flush_archive(
+    /// Returns the spool of an instance that archives, and its group.
+    fn spool(
         &self,
-        drivers: &DriverSet,
         instance: InstanceView<'_>,
-    ) -> impl Future<Output = ()> + use<> {
+        sandbox: Option<Arc<Sandbox>>,
+    ) -> Option<(InstanceDirectory, ArchiveFile)> {
         let InstanceView {
             key, service, record, ..
         } = instance;
-        let group = record.assignment.as_ref().and_then(|order| order.group.as_ref());
-        let group = group.filter(|group| group.archives && drivers.sandbox_driver(&record.driver).is_none());
-        let flush = group.map(|group| {
-            let spool = InstanceDirectory {
-                transfer: self.host.transfer.clone(),
-                path: self.host.store.paths(key.0, instance.directory()).spool(),
-                sandbox: None,
-            };
-            let file = ArchiveFile {
-                namespace: service.namespace.clone(),
-                service: service.name.clone(),
-                space: key.0,
-                component: group.component.clone(),
-                shard: group.shard,
-                ..ArchiveFile::default()
-            };
-            flush_spool(spool, file)
-        });
-        async move {
-            if let Some(flush) = flush {
-                flush.await;
-            }
-        }
+        let group = record
+            .assignment
+            .as_ref()?
+            .group
+            .as_ref()
+            .filter(|group| group.archives)?;
+        let paths = sandbox.as_ref().map_or_else(
+            || self.host.store.paths(key.0, instance.directory()),
+            |sandbox| sandbox.paths(),
+        );
+        let [tag, _] = self.host.command_tags(key);
+        let spool = InstanceDirectory {
+            transfer: self.host.transfer.clone(),
+            path: paths.spool(),
+            sandbox: sandbox.map(|sandbox| (sandbox, tag)),
+        };
+        let file = ArchiveFile {
+            namespace: service.namespace.clone(),
+            service: service.name.clone(),
+            space: key.0,
+            component: group.component.clone(),
+            shard: group.shard,
+            ..ArchiveFile::default()
+        };
+        Some((spool, file))
     }
 
     /// Kills what is left of an instance's hooks and role probes.

@@ -172,7 +172,10 @@ impl Agent {
                 let context = contexts.build(instance, self.setups.directory(instance));
                 self.steps.launch(&self.state.drivers, instance, context)
             }
-            Step::Stop { forget } => self.steps.stop(&self.state.drivers, instance, forget),
+            Step::Stop { forget } => {
+                let sandbox = self.sandboxes.handle(instance);
+                self.steps.stop(&self.state.drivers, instance, sandbox, forget)
+            }
         };
         self.state.observations.begin_step(key);
         self.jobs.spawn(async move {

@@ -18,6 +18,7 @@ use super::host::LocalHost;
 use super::state::{HostState, InstanceView};
 use super::watchers::Watchers;
 use super::{InstanceKey, RETRY_DELAY};
+use crate::cluster::ServiceListeners;
 use crate::exec::LogRotation;
 use crate::sandbox::{Sandbox, SandboxDriver};
 use crate::secrets::SecretStore;
@@ -185,8 +186,22 @@ impl Sandboxes {
         });
     }
 
-    /// Publishes the roles and the readiness that differ from what the drivers list.
+    fn publish_listeners(&self, state: &HostState, space: u32) {
+        let service = state.services.get(space).filter(|service| service.is_assigned());
+        let Some((all, service)) = self.host.listeners.as_ref().zip(service) else {
+            return;
+        };
+        let current = ServiceListeners {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            listeners: service.listeners.clone(),
+        };
+        all.send_if_modified(|all| all.insert(space, current.clone()) != Some(current));
+    }
+
+    /// Publishes the listeners, and the roles and the readiness that differ from what the drivers list.
     pub fn sync(&mut self, host_state: &HostState, space: u32, watchers: &Watchers) {
+        self.publish_listeners(host_state, space);
         for instance in host_state.instances(space) {
             let InstanceView {
                 key,

@@ -18,7 +18,7 @@ use proto::v1::{ExecAsk, Probe};
 use tokio::time::{sleep, timeout};
 
 use super::container::environment;
-use super::engine::{EngineError, Input};
+use super::engine::{EngineError, Input, Output};
 use super::{DockerDriver, DockerState, RETRY_DELAY};
 use crate::access::{CommandStreams, InstanceAccess, Sample, UserCommand, while_running};
 use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_output};
@@ -53,6 +53,8 @@ struct Leftover {
     marker: Option<String>,
     /// Stays open until the kill, so that the command does not take a part of its input for all of it.
     input: Option<Input>,
+    /// The other half of that connection. While its data is unread, the engine ends no command in the container.
+    output: Option<Output>,
 }
 
 impl Leftover {
@@ -61,6 +63,7 @@ impl Leftover {
             container: container.clone(),
             marker: Some(marker.to_owned()),
             input: None,
+            output: None,
         }
     }
 }
@@ -72,8 +75,9 @@ impl Drop for Leftover {
         {
             let container = self.container.clone();
             let input = self.input.take();
+            let output = futures::stream::iter(self.output.take()).flatten();
             runtime.spawn(async move {
-                container.kill(&marker).await;
+                while_running(container.kill(&marker), output.count()).await;
                 drop(input);
             });
         }
@@ -268,12 +272,13 @@ impl InstanceAccess for DockerDriver {
             )
         };
         let mut leftover = Leftover::new(&container, &marker);
-        let mut exec = engine
+        let exec = engine
             .exec(&container.name, config)
             .await
             .map_err(|error| error.to_string())?;
+        let stream = leftover.output.insert(exec.output);
         let forward = async {
-            while let Some(Ok(output)) = exec.output.next().await {
+            while let Some(Ok(output)) = stream.next().await {
                 outputs
                     .send(
                         output.as_ref().to_vec(),

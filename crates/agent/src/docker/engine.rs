@@ -32,7 +32,8 @@ use super::container::{LABEL, owner_ids};
 const TIMEOUT_SECONDS: u64 = 120;
 /// Time limit for copying a volume.
 const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Number of bytes read from an image's `/etc/passwd`.
+const PASSWD: &str = "/etc/passwd";
+/// Number of bytes read from that file of an image.
 const MAX_PASSWD_BYTES: usize = 1024 * 1024;
 /// Time limit for a request that tests the engine.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,10 +84,13 @@ fn unless<T>(statuses: &[u16], result: Result<T, Error>) -> Result<Option<T>> {
 /// A command's standard input.
 pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 
+/// A command's standard output and error.
+pub type Output = BoxStream<'static, Result<LogOutput, Error>>;
+
 /// A command that has been started in a container.
 pub struct Exec {
     pub id: String,
-    pub output: BoxStream<'static, Result<LogOutput, Error>>,
+    pub output: Output,
     pub input: Input,
 }
 
@@ -241,18 +245,10 @@ impl Engine {
             ..CreateContainerOptions::default()
         };
         client.create_container(Some(options), body).await?;
-        let created = client.inspect_container(name, None).await?;
-        // Behind the init process, a missing program would look like one that ran and failed.
-        if let Some(path) = created.path.filter(|path| path.starts_with('/')) {
-            let options = ContainerArchiveInfoOptions { path: path.clone() };
-            let found = client.get_container_archive_info(name, Some(options)).await;
-            if let Ok(None) = unless(&[NOT_FOUND], found) {
-                return Err(EngineError::Rejected(format!("the image has no program {path}")));
-            }
-        }
-        let user = created.config.and_then(|config| config.user).unwrap_or_default();
+        let user = verify(client, name).await?;
         if !user.is_empty()
-            && let Some((uid, gid)) = owner_ids(&user, &passwd(client, name).await)
+            && let Some((uid, gid)) =
+                owner_ids(&user, &read_file(client, name, PASSWD).await.unwrap_or_default())
         {
             for path in request.secret_files.iter().chain([&request.data]) {
                 if let Err(error) = std::os::unix::fs::lchown(path, Some(uid), gid) {
@@ -261,6 +257,34 @@ impl Engine {
             }
         }
         Ok(client.start_container(name, None).await?)
+    }
+
+    /// Fails if the engine would reject a container, or could not start it for its program, mounts or user.
+    pub async fn check(&self, name: &str, body: ContainerCreateBody) -> Result<()> {
+        let client = self.client().await?;
+        self.recreate(name, body).await?;
+        let checked = async {
+            let user = verify(client, name).await?;
+            let (login, group) = user.split_once(':').unwrap_or((&user, ""));
+            for (kind, account, file) in [("user", login, PASSWD), ("group", group, "/etc/group")] {
+                // Reading a file makes the engine set up the mounts.
+                let content = read_file(client, name, file).await?;
+                let content = String::from_utf8_lossy(&content);
+                let is_listed = content
+                    .split(['\0', '\n'])
+                    .any(|line| line.split(':').next() == Some(account));
+                // The file can be a link, which is not followed.
+                let is_known = content.is_empty() || content.contains(':');
+                if is_known && !is_listed && !account.chars().all(|c| c.is_ascii_digit()) {
+                    return Err(EngineError::Rejected(format!(
+                        "the image has no {kind} {account}"
+                    )));
+                }
+            }
+            Ok(())
+        };
+        let checked = checked.await;
+        checked.and(self.remove(name).await)
     }
 
     /// Returns `None` if there is no such container.
@@ -330,17 +354,31 @@ impl Engine {
     }
 }
 
-/// Returns a container's `/etc/passwd` as a tar archive, or nothing if it has none.
-async fn passwd(client: &Docker, name: &str) -> Vec<u8> {
+/// Checks that a new container has its program, and returns its user.
+async fn verify(client: &Docker, name: &str) -> Result<String> {
+    let created = client.inspect_container(name, None).await?;
+    // Behind the init process, a missing program would look like one that ran and failed.
+    if let Some(path) = created.path.filter(|path| path.starts_with('/')) {
+        let options = ContainerArchiveInfoOptions { path: path.clone() };
+        let found = client.get_container_archive_info(name, Some(options)).await;
+        if let Ok(None) = unless(&[NOT_FOUND], found) {
+            return Err(EngineError::Rejected(format!("the image has no program {path}")));
+        }
+    }
+    Ok(created.config.and_then(|config| config.user).unwrap_or_default())
+}
+
+/// Returns the start of a container's file as a tar archive, or nothing if it has no such file.
+async fn read_file(client: &Docker, name: &str, path: &str) -> Result<Vec<u8>> {
     let options = DownloadFromContainerOptions {
-        path: "/etc/passwd".to_owned(),
+        path: path.to_owned(),
     };
     let mut chunks = client.download_from_container(name, Some(options)).boxed();
     let mut archive = Vec::new();
     while archive.len() < MAX_PASSWD_BYTES
-        && let Some(Ok(chunk)) = chunks.next().await
+        && let Some(chunk) = unless(&[NOT_FOUND], chunks.try_next().await)?.flatten()
     {
         archive.extend(chunk);
     }
-    archive
+    Ok(archive)
 }

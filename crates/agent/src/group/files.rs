@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The digests let a restarted agent resume. They describe a running process, which does not survive a power
-//! failure, so nothing here is synced to disk.
+//! failure, so nothing here is synced to disk. A sandbox has copies, for an agent that takes over on another machine.
 
 use std::fs;
 use std::io::{self, Write};
@@ -23,13 +23,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::GroupInput;
 use super::topology::Topology;
+pub use crate::digests::{DIGESTS, RECONFIGURED, ROLE, STARTED, read_digest, write_digest};
 use crate::store::{FILES, TOPOLOGY};
 use crate::variables::Environment;
 use crate::{secrets, volume};
 
-pub const STARTED: &str = "started";
-pub const RECONFIGURED: &str = "reconfigured";
-pub const ROLE: &str = "role";
 const TEMPORARY: &str = "new";
 
 /// Maximum number of instructions that one template executes, and the maximum size of its output.
@@ -108,16 +106,6 @@ pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
         *digest ^= xxh3_64_with_seed(&content, xxh3_64(name.as_bytes()));
     }
     Ok(rendered)
-}
-
-/// Stores a digest under one of the names above. It is private, because it could confirm a guess at a secret.
-pub fn write_digest(dir: &Path, name: &str, digest: u64) -> io::Result<()> {
-    secrets::write_private(&dir.join(name), digest.to_string().as_bytes(), "")
-}
-
-/// Returns a stored digest, if there is one.
-pub fn read_digest(dir: &Path, name: &str) -> Option<u64> {
-    fs::read_to_string(dir.join(name)).ok()?.parse().ok()
 }
 
 fn render(name: &str, template: &str, input: &GroupInput) -> Result<Vec<u8>, String> {

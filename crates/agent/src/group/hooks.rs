@@ -9,6 +9,7 @@ use std::time::Duration;
 use env::{Blocking, Net};
 use parking_lot::Mutex;
 use proto::v1::{ArchiveFile, CandidateVersion, HookTask, RoleAction};
+use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::RenderedFiles;
@@ -30,6 +31,8 @@ use crate::volume;
 
 const DEFAULT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const DEFAULT_HOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for the first command in an inherited sandbox. The member's status waits for it, and so may a failover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The hooks that move data, and their default time limit.
 const DATA_HOOKS: [&str; 4] = ["dump", "load", "shard_add", "shard_remove"];
 const DEFAULT_DATA_HOOK_TIMEOUT: Duration = Duration::from_secs(60 * 60);
@@ -89,11 +92,32 @@ impl HookRunner {
         let dir = self.paths.group();
         let secrets = self.paths.secrets.clone();
         let user = self.file_owner();
+        // The start was launched by an agent with another data directory.
+        let inherited = self
+            .sandbox
+            .as_ref()
+            .filter(|_| !dir.join(files::STARTED).exists());
+        if let Some(sandbox) = inherited {
+            let recovered = timeout(
+                RECOVERY_TIMEOUT,
+                sandbox.recover_digests(&self.paths, self.hooks.tag),
+            )
+            .await;
+            recovered.map_err(|_| "its sandbox does not respond")??;
+        }
+        let is_inherited = inherited.is_some();
         let write = move || {
-            if let Some(secrets) = &secrets {
-                input.secrets.values.update_files(secrets, &user)?;
+            match &secrets {
+                Some(secrets) if is_inherited => input.secrets.values.write_files(secrets, &user)?,
+                Some(secrets) => input.secrets.values.update_files(secrets, &user)?,
+                None => {}
             }
-            files::update(&dir, &input)
+            let rendered = files::update(&dir, &input)?;
+            // A released agent has left no digests in the sandbox.
+            if is_inherited && files::read_digest(&dir, files::STARTED).is_none() {
+                files::write_digest(&dir, files::STARTED, rendered.restart)?;
+            }
+            Ok::<_, std::io::Error>(rendered)
         };
         let rendered = self.blocking.run(write).await;
         let rendered = rendered.flatten().map_err(|error| error.to_string())?;
@@ -422,6 +446,13 @@ impl HookRunner {
             .map_err(|error| error.to_string())?
     }
 
+    /// Returns the stored digests, in the order of [`files::DIGESTS`].
+    pub(super) async fn read_digests(&self) -> [Option<u64>; 3] {
+        let dir = self.paths.group();
+        let read = move || files::DIGESTS.map(|name| files::read_digest(&dir, name));
+        self.blocking.run(read).await.unwrap_or_default()
+    }
+
     /// Stores a digest for the next agent. If that fails, the next agent repeats a hook.
     async fn store_digest(&self, name: &'static str, digest: u64) {
         let dir = self.paths.group();
@@ -429,7 +460,12 @@ impl HookRunner {
             .blocking
             .run(move || files::write_digest(&dir, name, digest))
             .await;
-        if let Err(error) = stored.flatten() {
+        let mut stored = stored.flatten().map_err(|error| error.to_string());
+        if let Some(sandbox) = self.sandbox.as_ref().filter(|_| stored.is_ok()) {
+            let path = sandbox.paths().group().join(name);
+            stored = sandbox.write(&path, digest.to_string().into_bytes(), false).await;
+        }
+        if let Err(error) = stored {
             tracing::warn!(instance = self.name, file = name, %error, "failed to record a hook's result");
         }
     }

@@ -310,17 +310,17 @@ impl RoleTracker {
 
     /// Returns the status to report, once a probe has finished.
     pub fn status(&self, now: Instant) -> Option<RoleStatus> {
-        let status = self.status.clone()?;
+        let stale = self.stale_at.is_some_and(|at| at <= now);
+        // An agent that has just taken over may never get a first result.
+        let unknown = || stale.then(|| self.unknown_status(self.goal.term, self.round));
+        let status = self.status.clone().or_else(unknown)?;
         Some(if self.is_unresponsive(now) {
             RoleStatus {
                 unresponsive: true,
                 ..self.unknown_status(status.term, status.round)
             }
         } else {
-            RoleStatus {
-                stale: self.stale_at.is_some_and(|at| at <= now),
-                ..status
-            }
+            RoleStatus { stale, ..status }
         })
     }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use types::limits::SERVICE_TEXT_BYTES;
 
 use super::archiver::Archiver;
-use super::files::{self, RenderedFiles};
+use super::files::RenderedFiles;
 use super::hooks::{HookRunner, Progress};
 use super::metrics::{self, MetricsState};
 use super::probe_output::ProbeOutput;
@@ -180,11 +180,6 @@ impl Supervisor {
         if input.assignment.roles.is_some() {
             let _ = timeout(PROBE_CLEANUP_TIMEOUT, runner.probes.kill_leftovers()).await;
         }
-        let dir = runner.paths.group();
-        let read = move || {
-            [files::STARTED, files::RECONFIGURED, files::ROLE].map(|name| files::read_digest(&dir, name))
-        };
-        let [started, reconfigured, established] = runner.blocking.run(read).await.unwrap_or_default();
         let mut supervisor = Supervisor {
             role: RoleTracker::new(Instant::now()),
             witness: Witness::new(runner.net.clone()),
@@ -192,11 +187,7 @@ impl Supervisor {
             hook_run: None,
             switchover: None,
             task: TaskState::default(),
-            files: FileState {
-                started,
-                reconfigured,
-                ..FileState::default()
-            },
+            files: FileState::default(),
             is_clean: input.assignment.hooks.is_empty(),
             hook: None,
             probe: None,
@@ -205,10 +196,12 @@ impl Supervisor {
             input,
         };
         supervisor.assign_role();
+        supervisor.write_files().await;
+        let [started, reconfigured, established] = supervisor.runner.read_digests().await;
+        (supervisor.files.started, supervisor.files.reconfigured) = (started, reconfigured);
         if established == Some(supervisor.runner.goal_digest(supervisor.role.goal())) {
             supervisor.role.finish_hook(Ok(()), Instant::now());
         }
-        supervisor.write_files().await;
         supervisor
     }
 
@@ -251,13 +244,13 @@ impl Supervisor {
         }
         match self.runner.write_files(self.input.clone()).await {
             Ok(rendered) => {
-                if self
-                    .files
-                    .rendered
-                    .as_ref()
-                    .is_some_and(|old| old.reload != rendered.reload)
-                {
+                let old = self.files.rendered.as_ref();
+                if old.is_some_and(|old| old.reload != rendered.reload) {
                     self.files.reconfigure.retry_at = None;
+                }
+                if self.files.started.is_none() {
+                    // A sandbox that was out of reach may have supplied them now.
+                    [self.files.started, self.files.reconfigured, _] = self.runner.read_digests().await;
                 }
                 self.files.rendered = Some(rendered);
                 self.files.write_error = None;

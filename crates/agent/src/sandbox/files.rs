@@ -14,17 +14,20 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Sandbox;
 use crate::command::{CommandSpec, with_output};
 use crate::command_runner::CommandRunner;
+use crate::digests::{DIGESTS, write_digest};
 use crate::secrets::VALUES;
 use crate::store::{FILES, InstancePaths, TOPOLOGY};
 use crate::variables::Environment;
 
 /// Size of the parts in which a backup is copied in. It is below gRPC's default limit on messages.
 const PART_BYTES: u64 = 3 * 1024 * 1024;
+/// Maximum size of the list of an instance's digests.
+const DIGESTS_BYTES: usize = 1024;
 /// Time limit for copying a backup out.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 impl Sandbox {
-    /// Copies in the secrets, the topology and the rendered files that have changed since the last call.
+    /// Copies in the secrets, the topology, the rendered files and their digests that have changed since the last call.
     pub async fn copy_files(&self, local: &InstancePaths) -> Result<(), String> {
         self.copy_files_to(local, self.paths()).await
     }
@@ -42,6 +45,29 @@ impl Sandbox {
             }
         }
         Ok(())
+    }
+
+    /// Copies out the digests that an earlier agent has left.
+    pub async fn recover_digests(&self, local: &InstancePaths, tag: u64) -> Result<(), String> {
+        let inner = self.paths().group();
+        let script = format!(
+            "cd \"$0\" 2>/dev/null && grep -s . {} /dev/null; true",
+            DIGESTS.join(" ")
+        );
+        let command = ["/bin/sh", "-c", &script, &inner.to_string_lossy()];
+        let found = self.output(&command, tag, DIGESTS_BYTES).await?;
+        let dir = local.group();
+        self.on_host(move || {
+            fs::create_dir_all(&dir)?;
+            for line in String::from_utf8_lossy(&found).lines() {
+                let (name, digest) = line.split_once(':').unwrap_or_default();
+                if let Some(digest) = digest.parse().ok().filter(|_| DIGESTS.contains(&name)) {
+                    write_digest(&dir, name, digest)?;
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the path of the file that `dump` writes and `load` reads.
@@ -188,7 +214,10 @@ fn own_command<'a>(command: &'a [String], environment: &'a Environment, tag: u64
 
 /// Returns the content of an instance's files, each with its path in the sandbox.
 fn read_files(local: &InstancePaths, inner: &InstancePaths) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
-    let mut paths = vec![(local.group().join(TOPOLOGY), inner.group().join(TOPOLOGY))];
+    let names = DIGESTS.into_iter().chain([TOPOLOGY]);
+    let mut paths: Vec<_> = names
+        .map(|name| (local.group().join(name), inner.group().join(name)))
+        .collect();
     let mut directories = vec![(local.group().join(FILES), inner.group().join(FILES))];
     let secrets = local.secrets.iter().zip(&inner.secrets);
     directories.extend(secrets.map(|(from, to)| (from.join(VALUES), to.join(VALUES))));

@@ -56,6 +56,7 @@ impl Sandbox {
                 let home = home.to_owned();
                 let cursor = format!("{prefix}{}", last.cursor);
                 let append = move || {
+                    fs::create_dir_all(&home)?;
                     log::open(&home)?.write_all(&data)?;
                     fs::write(home.join(CURSOR), cursor)?;
                     rotation.rotate(&home)

@@ -5,7 +5,7 @@ use proto::v1;
 use super::native::{apply, change, on_all_services, on_service, service};
 use super::{Demand, Rule};
 use crate::grants::Requirement;
-use crate::permission::Resource::{Guard, Hosts, Services};
+use crate::permission::Resource::{Access, Guard, Hosts, Services};
 use crate::permission::Verb::{Delete, Operate, Read, Write};
 use crate::permission::{Permission, namespace_or_default};
 
@@ -16,6 +16,12 @@ fn sites() -> Vec<Rule> {
         change!("Put", PutSiteRequest, Write Hosts, |r| "site {}, weight {}, capacity {}", r.name, r.weight, r.capacity),
         change!("SetDraining", SetSiteDrainingRequest, Operate Hosts, |r| "site {}, draining = {}", r.name, r.draining),
         change!("Remove", RemoveSiteRequest, Delete Hosts, |r| "site {}", r.name),
+        // A namespace's own administrator must not widen them.
+        change!("SetAllowances", NamespaceAllowances, Write Access,
+            |r| "namespace {}, {:?}", r.namespace, r.allowances.clone().unwrap_or_default()),
+        Rule::by_request("GetAllowances", |r: v1::GetAllowancesRequest| {
+            Demand::needs(Permission::within(Read, Services, &r.namespace), String::new())
+        }),
     ]
 }
 

@@ -105,6 +105,28 @@ impl Client {
             name: service.name.clone(),
             desired: desired.into(),
             session,
+            ..v1::WantServiceRequest::default()
+        })
+    }
+
+    /// Deletes a service that a Kubernetes resource may manage: on behalf of that resource, or with `None` in spite of it.
+    /// Deduplicated.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` if the given resource does not manage the service, or the guard denies the deletion.
+    pub async fn delete_managed_service(
+        &self,
+        service: &ServiceName,
+        resource: Option<v1::ManagingResource>,
+    ) -> Result<v1::ServiceResponse, Error> {
+        write!(self, "Services.Want", want, |session| v1::WantServiceRequest {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            desired: v1::Desired::Deleted.into(),
+            session,
+            take_over: resource.is_none(),
+            managed_by: resource,
         })
     }
 

@@ -48,6 +48,35 @@ impl Client {
         write_with_metadata!(self, "Sites.Remove", remove, message).map(drop)
     }
 
+    /// Replaces what a namespace's services may use. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the namespace does not exist; `Invalid` for an invalid pattern.
+    pub async fn set_allowances(
+        &self,
+        namespace: &str,
+        allowances: v1::Allowances,
+    ) -> Result<v1::Allowances, Error> {
+        let message = v1::NamespaceAllowances {
+            namespace: namespace.to_owned(),
+            allowances: Some(allowances),
+        };
+        Ok(read!(self, "Sites.SetAllowances", set_allowances, message)?
+            .allowances
+            .unwrap_or_default())
+    }
+
+    /// Returns what a namespace's services may use. Read-only.
+    pub async fn allowances(&self, namespace: &str) -> Result<v1::Allowances, Error> {
+        let message = v1::GetAllowancesRequest {
+            namespace: namespace.to_owned(),
+        };
+        Ok(read!(self, "Sites.GetAllowances", get_allowances, message)?
+            .allowances
+            .unwrap_or_default())
+    }
+
     /// Explains why an instance is on its host, or why it is pending. `None` selects up to 100 instances,
     /// pending ones first. Read-only.
     pub async fn explain(

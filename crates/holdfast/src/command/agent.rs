@@ -1,11 +1,13 @@
 //! `holdfast agent`: runs instances on this host until a signal stops it. Instances outlive the agent.
 
+mod cluster;
+
 use super::daemon::{Logs, host_name, until_signal};
 use super::monitoring::serve_during;
 use crate::args::{Global, bytes, label};
 use crate::failure::{Failure, Result};
+use cluster::KubernetesArgs;
 use env::Env;
-use kubernetes::{DriverConfig, KubernetesDriver};
 use spec::units::cpus;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -98,60 +100,6 @@ pub struct Args {
     logs: Logs,
 }
 
-#[derive(clap::Args, Debug)]
-struct KubernetesArgs {
-    /// Run instances as Pods of a Kubernetes cluster instead of on this machine
-    #[arg(long, conflicts_with_all = ["docker", "drivers", "devices", "address", "no_cgroups"])]
-    kubernetes: bool,
-    /// Kubeconfig file, whose current context is used [default: the service account of the agent's Pod]
-    #[arg(long, requires = "kubernetes", value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
-    /// Kubernetes namespace of the Pods and claims [default: that of the context or of the agent's Pod]
-    #[arg(long, requires = "kubernetes", value_name = "NAME", value_parser = namespace)]
-    kubernetes_namespace: Option<String>,
-    /// Run the Pods in their nodes' network instead of giving each an address
-    #[arg(long, requires = "kubernetes")]
-    kubernetes_host_network: bool,
-    /// Storage class for services that name none [default: the cluster's]
-    #[arg(long, requires = "kubernetes", value_name = "NAME")]
-    kubernetes_storage_class: Option<String>,
-}
-
-impl KubernetesArgs {
-    /// Returns the driver's settings, if it is enabled, and fills in the capacity that was not given.
-    async fn connect(self, config: &mut agent::Config) -> Result<Option<DriverConfig>> {
-        if !self.kubernetes {
-            return Ok(None);
-        }
-        let failed = |error: kubernetes::ConnectError| Failure::failed(error.to_string());
-        let client = kubernetes::connect(self.kubeconfig.as_deref())
-            .await
-            .map_err(failed)?;
-        if config.cpu_milli == 0 || config.memory_bytes == 0 {
-            let (cpu_milli, memory_bytes) = kubernetes::allocatable(&client).await.map_err(failed)?;
-            let or = |given, detected| if given == 0 { detected } else { given };
-            config.cpu_milli = or(config.cpu_milli, cpu_milli);
-            config.memory_bytes = or(config.memory_bytes, memory_bytes);
-        }
-        Ok(Some(DriverConfig {
-            namespace: self
-                .kubernetes_namespace
-                .unwrap_or_else(|| client.default_namespace().to_owned()),
-            host_network: self.kubernetes_host_network,
-            storage_class: self.kubernetes_storage_class.unwrap_or_default(),
-            client,
-        }))
-    }
-}
-
-fn namespace(text: &str) -> std::result::Result<String, String> {
-    let is_valid =
-        (1..=63).contains(&text.len()) && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or_else(|| "expected 1 to 63 lower-case letters, digits or dashes".to_owned())
-}
-
 /// Resources for instances. 0 means all of the machine's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
@@ -237,7 +185,8 @@ pub async fn run(args: Args, global: Global) -> Result {
             .to_vec(),
         ..agent::Config::default()
     };
-    let cluster = args.cluster.connect(&mut config).await?;
+    let env = Env::production();
+    let cluster = args.cluster.connect(&mut config, &env).await?;
     let monitor = agent::Monitor::default();
     let mut shutdown = super::signals::listen(SignalKind::user_defined1())?;
     let run = async |stop: super::daemon::Stop| {
@@ -248,26 +197,31 @@ pub async fn run(args: Args, global: Global) -> Result {
                 () = stop => agent::Stop::Agent,
             }
         };
-        let env = Env::production();
         let monitor = monitor.clone();
-        match cluster {
-            Some(cluster) => {
-                let open = |host| KubernetesDriver::start(cluster, host);
-                agent::run_kubernetes(config, env, monitor, open, stop).await
-            }
-            None => agent::run_monitored(config, env, monitor, stop).await,
+        match &cluster {
+            Some(cluster) => cluster.run(config, env, monitor, stop).await,
+            None => agent::run_monitored(config, env, monitor, stop)
+                .await
+                .map_err(failure),
         }
+    };
+    let not_ready_reasons = || {
+        let standby = cluster.as_ref().and_then(cluster::Cluster::not_ready_reasons);
+        standby.unwrap_or_else(|| monitor.not_ready_reasons())
     };
     let work = |stop| {
         serve_during(
             args.listen_http.as_deref(),
             || monitor.metrics(),
-            || monitor.not_ready_reasons(),
+            not_ready_reasons,
             run(stop),
         )
     };
-    let ended = until_signal(args.logs, work).await??;
-    ended.map_err(|error| Failure::failed(holdfast_client::chain(&error)))
+    until_signal(args.logs, work).await??
+}
+
+fn failure(error: agent::Error) -> Failure {
+    Failure::failed(holdfast_client::chain(&error))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! `holdfast namespace`: list, create, set, rate-limit, host-names, move, delete.
+//! `holdfast namespace`: list, create, set, rate-limit, host-names, allow, move, delete.
 
+mod allow;
 mod delete;
 mod host_names;
 mod rate_limit;
@@ -64,6 +65,8 @@ Examples:
     RateLimit(rate_limit::Args),
     /// Show or change the host names that a namespace's services may claim
     HostNames(host_names::Args),
+    /// Show or change the sites and the options of Pods that a namespace's services may use
+    Allow(allow::Args),
     /// Move a namespace to another partition, or to one of its own, without downtime
     #[command(after_help = "\
 Examples:
@@ -147,6 +150,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             new.create_only = true;
             put(&session, new, "created").await
         }
+        Namespaces::Allow(args) => allow::run(&session, args).await,
         Namespaces::HostNames(args) => host_names::run(&session, args).await,
         Namespaces::Set { name, settings } => {
             let all = session.call(session.cluster.namespaces()).await?;

@@ -224,6 +224,9 @@ Examples:
         /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
+        /// Delete it although a Kubernetes resource manages it
+        #[arg(long)]
+        take_over: bool,
     },
     /// Back up the data of a service, and restore it into a new one
     Backup(backup::Args),
@@ -271,7 +274,11 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Promote(target) => (target, Action::Promote),
         Service::Rollback { target, to, .. } => (target, Action::Rollback(to)),
         Service::Restart { target, .. } => (target, Action::Restart),
-        Service::Delete { target, yes } => (target, Action::Delete { yes }),
+        Service::Delete {
+            target,
+            yes,
+            take_over,
+        } => (target, Action::Delete { yes, take_over }),
     };
     change::run(&session, &target.service, action, target.wait).await
 }

@@ -21,22 +21,8 @@ Pod or claim. The Helm chart runs and registers it.
 The --tls-* files are read again when they change. The connection to the controllers uses --cacert, --cert, --key
 and --token-file, with the credentials of the same Kubernetes cluster's agent.")]
 pub struct Args {
-    /// Address on which to serve the API server, over HTTPS
-    #[arg(long, default_value = "127.0.0.1:8443", value_name = "HOST:PORT")]
-    pub listen: String,
-    /// Certificate chain (PEM) that the API server verifies
-    #[arg(long, value_name = "FILE")]
-    pub tls_cert: PathBuf,
-    /// Private key (PEM) of --tls-cert
-    #[arg(long, value_name = "FILE")]
-    pub tls_key: PathBuf,
-    /// Require a client certificate from one of these CAs (PEM); without it, anyone who reaches the port can restart
-    /// instances
-    #[arg(long, value_name = "FILE")]
-    pub tls_client_ca: Option<PathBuf>,
-    /// Accept only client certificates with this common name; may be repeated [default: any]
-    #[arg(long = "tls-client-name", value_name = "NAME", requires = "tls_client_ca")]
-    pub tls_client_names: Vec<String>,
+    #[command(flatten)]
+    serving: Serving,
     /// Kubernetes user of the agent, whose requests are always admitted; may be repeated
     #[arg(long = "agent-user", value_name = "USER", required = true)]
     pub agent_users: Vec<String>,
@@ -48,6 +34,60 @@ pub struct Args {
     pub listen_http: Option<String>,
     #[command(flatten)]
     logs: Logs,
+}
+
+/// The flags of an admission webhook's server.
+#[derive(clap::Args, Debug)]
+pub struct Serving {
+    /// Address on which to serve the API server, over HTTPS
+    #[arg(long, default_value = "127.0.0.1:8443", value_name = "HOST:PORT")]
+    pub listen: String,
+    /// Certificate chain (PEM) that the API server verifies
+    #[arg(long, value_name = "FILE")]
+    pub tls_cert: PathBuf,
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE")]
+    pub tls_key: PathBuf,
+    /// Require a client certificate from one of these CAs (PEM); without it or --path-token-file, anyone who
+    /// reaches the port can pose as the API server
+    #[arg(long, value_name = "FILE")]
+    pub tls_client_ca: Option<PathBuf>,
+    /// Accept only client certificates with this common name; may be repeated [default: any]
+    #[arg(long = "tls-client-name", value_name = "NAME", requires = "tls_client_ca")]
+    pub tls_client_names: Vec<String>,
+    /// File with a token; reviews are then served only at /validate/TOKEN, which authenticates an API server that has no
+    /// client certificate
+    #[arg(long, value_name = "FILE")]
+    pub path_token_file: Option<PathBuf>,
+}
+
+impl Serving {
+    /// Reads the token.
+    pub fn config(self) -> Result<webhook::Config> {
+        let read = |path: PathBuf| match std::fs::read_to_string(&path) {
+            Ok(token) if token.trim().is_empty() => {
+                Err(Failure::usage(format!("{} is empty", path.display())))
+            }
+            Ok(token) => Ok(token.trim().to_owned()),
+            Err(error) => Err(Failure::usage(format!("cannot read {}: {error}", path.display()))),
+        };
+        Ok(webhook::Config {
+            listen: self.listen,
+            cert: self.tls_cert,
+            key: self.tls_key,
+            client_ca: self.tls_client_ca,
+            client_names: self.tls_client_names,
+            token: self.path_token_file.map(read).transpose()?.unwrap_or_default(),
+        })
+    }
+}
+
+/// Describes why a webhook's server cannot start.
+pub fn failure(error: webhook::Error) -> Failure {
+    match error {
+        webhook::Error::Tls(_) => Failure::usage(error.to_string()),
+        webhook::Error::Listen(..) => Failure::failed(error.to_string()).with_hint("change --listen"),
+    }
 }
 
 /// Runs the command.
@@ -62,26 +102,17 @@ pub async fn run(args: Args, global: Global) -> Result {
     })?;
     let api = kubernetes::connect(args.kubeconfig.as_deref()).await;
     let api = api.map_err(|error| Failure::usage(error.to_string()))?;
-    let config = webhook::Config {
-        listen: args.listen,
-        cert: args.tls_cert,
-        key: args.tls_key,
-        client_ca: args.tls_client_ca,
-        client_names: args.tls_client_names,
-        agent_users: args.agent_users,
-    };
+    let config = args.serving.config()?;
+    let reviewer = webhook::disruptions(holdfast, api, args.agent_users);
     let monitor = webhook::Monitor::default();
     let work = |stop| {
         serve_during(
             args.listen_http.as_deref(),
             || monitor.metrics(),
             || monitor.not_ready_reasons(),
-            webhook::run(config, Env::production(), holdfast, api, monitor.clone(), stop),
+            webhook::run(config, Env::production(), reviewer, monitor.clone(), stop),
         )
     };
     let ended = until_signal(args.logs, work).await??;
-    ended.map_err(|error| match error {
-        webhook::Error::Tls(_) => Failure::usage(error.to_string()),
-        webhook::Error::Listen(..) => Failure::failed(error.to_string()).with_hint("change --listen"),
-    })
+    ended.map_err(failure)
 }

@@ -13,16 +13,22 @@ const THROTTLED_ATTEMPTS: u32 = 5;
 const THROTTLE_DELAY: Duration = Duration::from_millis(200);
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
 
+/// A role, a quota or a policy forbids the request.
 pub const FORBIDDEN: u16 = 403;
+/// The object does not exist.
 pub const NOT_FOUND: u16 = 404;
+/// The object exists, or has changed.
 pub const CONFLICT: u16 = 409;
+/// The server is overloaded.
 pub const THROTTLED: u16 = 429;
 
 /// A failed request.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct ApiError {
     /// The HTTP status, or 0 if there was no response and the outcome is unknown.
     pub code: u16,
+    /// The operation and the cause.
     pub message: String,
 }
 
@@ -44,10 +50,22 @@ pub async fn request<T, F>(operation: &str, send: impl Fn() -> F) -> Result<T, A
 where
     F: Future<Output = kube::Result<T>>,
 {
+    request_within(REQUEST_TIMEOUT, operation, send).await
+}
+
+/// Like [`request`], with another time limit.
+pub async fn request_within<T, F>(
+    limit: Duration,
+    operation: &str,
+    send: impl Fn() -> F,
+) -> Result<T, ApiError>
+where
+    F: Future<Output = kube::Result<T>>,
+{
     let mut attempt = 0;
     let (code, cause) = loop {
         attempt += 1;
-        match timeout(REQUEST_TIMEOUT, send()).await {
+        match timeout(limit, send()).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(kube::Error::Api(status))) if status.code == THROTTLED && attempt < THROTTLED_ATTEMPTS => {
                 let suggested = status.details.map_or(0, |details| details.retry_after_seconds);
@@ -56,11 +74,19 @@ where
             }
             Ok(Err(kube::Error::Api(status))) => break (status.code, status.message),
             Ok(Err(error)) => break (0, holdfast_client::chain(&error)),
-            Err(_) => break (0, format!("no response within {REQUEST_TIMEOUT:?}")),
+            Err(_) => break (0, format!("no response within {limit:?}")),
         }
     };
     let message = format!("cannot {operation}: {cause}");
     Err(ApiError { code, message })
+}
+
+/// Converts a manifest into the type that the client sends.
+pub fn from_manifest<T: serde::de::DeserializeOwned>(manifest: serde_json::Value) -> Result<T, ApiError> {
+    serde_json::from_value(manifest).map_err(|error| ApiError {
+        code: 400,
+        message: format!("invalid manifest: {error}"),
+    })
 }
 
 /// Turns the error with this code into `None`.

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::api::{ApiError, REQUEST_TIMEOUT, THROTTLED, request};
 use super::manifest::CONTAINER;
-use super::script::{self, MARKER};
+use super::script::{self, EPOCH_MARKER, MARKER, ROOT};
 use super::store::Store;
 
 /// Time limit for the driver's own scripts.
@@ -173,10 +173,13 @@ impl Invocation<'_> {
         outcome(status.map_err(|_| Failure::TimedOut(format!("timed out after {:?}", self.limit)))?)
     }
 
-    /// Starts [`script::READER`], and waits until it runs.
+    /// Starts [`script::reader`], and waits until it runs.
     async fn open(&self) -> Result<(AttachedProcess, impl AsyncRead + Unpin + use<>), Failure> {
         let marker = format!("{MARKER}={}", self.marker);
-        let command = ["env", &marker, "/bin/sh", "-c", script::READER];
+        let epoch = *self.store.own_epoch.borrow();
+        let epoch_marker = format!("{EPOCH_MARKER}={epoch}.");
+        let reader = script::reader(&format!("{ROOT}/run"), epoch);
+        let command = ["env", &marker, &epoch_marker, "/bin/sh", "-c", &reader];
         let options = AttachParams::default()
             .container(CONTAINER)
             .stdin(true)

@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use super::api::{CONFLICT, FORBIDDEN, except, request};
+use super::api::{CONFLICT, FORBIDDEN, except, from_manifest, request};
 use super::manifest::{Holder, Manifests, grace_seconds, restrict};
 use super::record::{self, Phase, Record};
-use super::store::{Change, Store, from_manifest};
+use super::store::{CONFLICT_ATTEMPTS, Change, Store};
 use super::view::View;
 use super::{exec, script};
 use crate::labels;
@@ -43,6 +43,7 @@ pub async fn prepare(
         request: spec,
         start,
         host,
+        epoch,
     };
     // The record moves if the instance now has another volume, or if its claim is being deleted.
     let last = store.find(start.space, start.instance);
@@ -358,21 +359,26 @@ pub async fn erase(store: &Store, epoch: u64, Volume { space, id, .. }: Volume) 
 }
 
 /// Sets a Pod's role label and its readiness gate.
-pub async fn publish(store: &Store, publish: PublishRequest) -> Result<(), Status> {
+pub async fn publish(store: &Store, epoch: u64, publish: PublishRequest) -> Result<(), Status> {
     let name = store.running_pod(publish.start)?;
-    let options = PatchParams::default();
     let role = Some(publish.role).filter(|role| !role.is_empty());
-    let patch = Patch::Merge(json!({"metadata": {"labels": {labels::ROLE: role}}}));
-    request(&format!("label Pod {name}"), || {
-        store.pods.patch(&name, &options, &patch)
-    })
-    .await?;
     let status = if publish.ready { "True" } else { "False" };
-    let patch =
-        Patch::Strategic(json!({"status": {"conditions": [{"type": labels::READY, "status": status}]}}));
+    let options = PatchParams::default();
     let operation = format!("set the readiness of Pod {name}");
-    request(&operation, || store.pods.patch_status(&name, &options, &patch)).await?;
-    Ok(())
+    for _ in 0..CONFLICT_ATTEMPTS {
+        let version = store
+            .patch_pod(&name, epoch, &json!({labels::ROLE: role}))
+            .await?;
+        let patch = Patch::Strategic(json!({
+            "metadata": {"resourceVersion": version},
+            "status": {"conditions": [{"type": labels::READY, "status": status}]},
+        }));
+        let patched = request(&operation, || store.pods.patch_status(&name, &options, &patch)).await;
+        if except(CONFLICT, patched)?.is_some() {
+            return Ok(());
+        }
+    }
+    Err(Status::unavailable(format!("Pod {name} keeps changing")))
 }
 
 /// Changes the record in `view`, unless another has replaced it.

@@ -8,15 +8,14 @@ use serde_json::{Value, json};
 
 use super::record::ZONE_LABEL;
 use super::script::{self, ROOT};
-use crate::labels;
+use crate::{labels, names};
 
 /// Name of the instance's container.
 pub const CONTAINER: &str = "main";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const DEFAULT_STORAGE_BYTES: u64 = 1 << 30;
-/// Kubernetes' limits on the length of a label's value and of a port's name.
-const MAX_LABEL_BYTES: usize = 63;
-const MAX_PORT_NAME_BYTES: usize = 15;
+/// Kubernetes' limit on the length of a label's value.
+pub const MAX_LABEL_BYTES: usize = 63;
 /// Number of bytes of the service's name in a Pod's name.
 const POD_PREFIX_BYTES: usize = 24;
 
@@ -65,6 +64,8 @@ pub struct Manifests<'a> {
     pub start: Start,
     /// The value of [`labels::HOST`].
     pub host: &'a str,
+    /// The agent's fencing token.
+    pub epoch: u64,
 }
 
 impl Manifests<'_> {
@@ -112,6 +113,7 @@ impl Manifests<'_> {
         let mut all = self.group_labels();
         all.insert(labels::MANAGED, "true".to_owned());
         all.insert(labels::HOST, self.host.to_owned());
+        all.insert(labels::SPACE, self.start.space.to_string());
         all.insert(labels::ORDINAL, request.ordinal.to_string());
         let kind = if holder.is_claim { "claim" } else { "configmap" };
         json!({
@@ -160,6 +162,14 @@ impl Manifests<'_> {
         let mut metadata = self.metadata();
         metadata["name"] = self.pod_name().into();
         metadata["finalizers"] = json!([labels::FINALIZER]);
+        metadata["annotations"][labels::EPOCH] = self.epoch.to_string().into();
+        for (key, value) in &request.annotations {
+            metadata["annotations"][key] = value.as_str().into();
+        }
+        let pull_secrets = request
+            .image_pull_secrets
+            .iter()
+            .map(|name| json!({"name": name}));
         let data = match Holder::of(request, self.start) {
             holder if holder.is_claim => {
                 json!({"name": "data", "persistentVolumeClaim": {"claimName": holder.name(self.host)}})
@@ -172,7 +182,11 @@ impl Manifests<'_> {
             "terminationGracePeriodSeconds": grace_seconds(request.grace_ms),
             // Process 1 would ignore the signals that it has no handler for.
             "shareProcessNamespace": true,
-            "automountServiceAccountToken": false,
+            "serviceAccountName": non_empty(&request.service_account),
+            "automountServiceAccountToken": !request.service_account.is_empty(),
+            "imagePullSecrets": pull_secrets.collect::<Value>(),
+            "tolerations": request.tolerations.iter().map(|text| toleration(text)).collect::<Value>(),
+            "priorityClassName": non_empty(&request.priority_class),
             "enableServiceLinks": false,
             "hostNetwork": host_network,
             "dnsPolicy": if host_network { "ClusterFirstWithHostNet" } else { "ClusterFirst" },
@@ -196,7 +210,7 @@ impl Manifests<'_> {
         let ports = launch
             .ports
             .iter()
-            .map(|(name, port)| json!({"name": is_port_name(name).then_some(name), "containerPort": port}));
+            .map(|(name, port)| json!({"name": names::port(name), "containerPort": port}));
         let mut container = json!({
             "name": CONTAINER,
             "image": self.request.image,
@@ -277,7 +291,7 @@ fn non_empty(text: &str) -> Option<&str> {
 }
 
 /// Reduces text to the characters and the length that a label's value may have.
-fn label_value(text: &str, bytes: usize) -> String {
+pub fn label_value(text: &str, bytes: usize) -> String {
     let allowed = text
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c));
@@ -288,12 +302,15 @@ fn label_value(text: &str, bytes: usize) -> String {
         .to_owned()
 }
 
-fn is_port_name(name: &str) -> bool {
-    name.len() <= MAX_PORT_NAME_BYTES
-        && name.contains(|c: char| c.is_ascii_lowercase())
-        && name
-            .split('-')
-            .all(|part| !part.is_empty() && part.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9')))
+/// Translates `KEY[=VALUE][:EFFECT]`.
+fn toleration(text: &str) -> Value {
+    let (taint, effect) = text.split_once(':').unwrap_or((text, ""));
+    match taint.split_once('=') {
+        Some((key, value)) => {
+            json!({"key": key, "operator": "Equal", "value": value, "effect": non_empty(effect)})
+        }
+        None => json!({"key": taint, "operator": "Exists", "effect": non_empty(effect)}),
+    }
 }
 
 #[cfg(test)]
@@ -326,6 +343,7 @@ mod tests {
             request: &request,
             start,
             host,
+            epoch: 1,
         }
         .pod(false)
     }
@@ -373,7 +391,7 @@ mod tests {
         assert_eq!(container["resources"], resources);
         assert_eq!(
             container["ports"],
-            json!([{"name": null, "containerPort": 1}, {"name": "redis", "containerPort": 2}])
+            json!([{"name": names::port("Admin_UI"), "containerPort": 1}, {"name": "redis", "containerPort": 2}])
         );
         assert_eq!(manifest["spec"]["securityContext"]["fsGroup"], 999);
         let user = "app".to_owned();

@@ -1,10 +1,11 @@
 //! The shell scripts that run in a Pod. This module is pure.
 //!
-//! The arguments of an exec request end up in the API server's audit log, so they are always [`READER`]. The actual
+//! The arguments of an exec request end up in the API server's audit log, so they are always [`reader`]. The actual
 //! script arrives as one line on standard input, followed by any data. A truncated line is not executed.
 
 use std::collections::BTreeMap;
 
+use agent::shell::kill_listed;
 pub use agent::shell::{MARKER, kill};
 use proto::driver::LaunchRequest;
 
@@ -16,11 +17,34 @@ pub const CANNOT_RUN: &str = "cannot run";
 /// The container's command. Kubernetes would expand `$(NAME)` and `$$` in it.
 pub const GATE: &str =
     "until [ -e /holdfast/run/start ]; do sleep 0.1 || sleep 1 || exit; done; . /holdfast/run/start";
+/// The variable with the epoch of the agent that has started a command, followed by a dot.
+pub const EPOCH_MARKER: &str = "HOLDFAST_COMMAND_EPOCH";
 /// Signals that it is running, and then reads a line and executes it. A process that could execute the line is
 /// therefore visible to [`kill`] before the line is sent.
-pub const READER: &str = "holdfast_nl='\n'; echo; IFS= read -r holdfast_line && eval \"$holdfast_line\"";
+const READER: &str = "holdfast_nl='\n'; echo; IFS= read -r holdfast_line && eval \"$holdfast_line\"";
+/// How long a stopped program's spool keeps its Pod alive, in seconds.
+const SPOOL_WAIT_SECONDS: u32 = 20;
 /// Prints the TCP connections. The second table is missing if IPv6 is disabled.
 pub const TCP_TABLES: &str = "cat /proc/net/tcp && { cat /proc/net/tcp6 2>/dev/null; true; }";
+
+/// Returns [`READER`] behind a fence. It exits if a later agent has run a command in this Pod, and the first one of an agent
+/// kills the commands of the earlier ones, which outlive their connections. `dir` is [`ROOT`]`/run`.
+///
+/// An image need not have `flock`, so there is no lock. Each agent creates its own file before it looks for the others', and a command
+/// has its [`EPOCH_MARKER`] before it looks. So an earlier agent's command either sees the later file, or is seen and killed.
+pub fn reader(dir: &str, epoch: u64) -> String {
+    let kill = kill_listed(&format!(
+        "grep -lF$zero {EPOCH_MARKER}=$other. /proc/[0-9]*/environ"
+    ));
+    let each = format!("for known in {dir}/epoch.*; do other=${{known##*.}}");
+    format!(
+        "[ -e {dir}/fenced.{epoch} ] || : >{dir}/epoch.{epoch}; \
+         {each}; [ \"$other\" -le {epoch} ] || exit; done; \
+         [ -e {dir}/fenced.{epoch} ] || {{ \
+         {each}; [ \"$other\" -ge {epoch} ] || {{ ({kill}) >/dev/null; rm -f {dir}/fenced.$other \"$known\"; }}; done; \
+         : >{dir}/fenced.{epoch}; }}; {READER}"
+    )
+}
 
 /// Quotes text as one word without a line break.
 fn quote(text: &str) -> String {
@@ -81,10 +105,33 @@ pub fn write_file(path: &str, length: usize, append: bool) -> String {
     format!("umask 077 && mkdir -p {directory} && head -c {length} {write}")
 }
 
+/// Returns the script that replaces the gate. `dir` is [`ROOT`]`/run`.
+///
+/// A Pod's files are out of reach once its container has ended. So a program that archives runs below a shell which, after
+/// [`stop`], waits for the agent to empty the spool.
+fn start_script(dir: &str, request: &LaunchRequest) -> String {
+    let run = command(&request.command, &request.environment, &request.directory);
+    let program = format!("holdfast_nl='\n'\necho $$ >{dir}/pid\n{run}\n");
+    let spool = request.environment.get("HOLDFAST_SPOOL");
+    let Some(spool) = spool.filter(|_| !request.stop_signal.is_empty()) else {
+        return program;
+    };
+    // The file is read again, because an argument would show the secrets to `ps`.
+    format!(
+        "if [ \"${{1:-}}\" = program ]; then\n{program}fi\n\
+         trap : TERM INT QUIT\n\
+         /bin/sh {dir}/start program; status=$? waited=0\n\
+         while [ -e {dir}/stopping ] && [ $waited -lt {SPOOL_WAIT_SECONDS} ] && [ -n \"$(ls {} 2>/dev/null)\" ]; do\n\
+         sleep 1; waited=$((waited + 1))\n\
+         done\n\
+         exit $status\n",
+        quote(spool)
+    )
+}
+
 /// Returns the line that checks the program and then opens the gate, and the start script that follows it.
 pub fn launch(request: &LaunchRequest) -> (String, String) {
-    let run = command(&request.command, &request.environment, &request.directory);
-    let start = format!("holdfast_nl='\n'\necho $$ >{ROOT}/run/pid\n{run}\n");
+    let start = start_script(&format!("{ROOT}/run"), request);
     let path = request
         .environment
         .get("PATH")
@@ -105,81 +152,10 @@ pub fn launch(request: &LaunchRequest) -> (String, String) {
 pub fn stop(signal: &str) -> String {
     let signal = quote(signal.trim_start_matches("SIG"));
     format!(
-        "read -r pid <{ROOT}/run/pid && kill -s {signal} $pid && \
+        ": >{ROOT}/run/stopping; read -r pid <{ROOT}/run/pid && kill -s {signal} $pid && \
          while kill -0 $pid 2>/dev/null; do sleep 0.1 || sleep 1; done; true"
     )
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::Write;
-    use std::process::{Child, Command, Output, Stdio};
-
-    fn spawn(marker: &str, input: &[u8]) -> Child {
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", READER]).env(MARKER, marker);
-        let mut child = shell
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child.stdin.take().unwrap().write_all(input).unwrap();
-        child
-    }
-
-    fn run(line: &str, data: &[u8]) -> Output {
-        spawn("test", &[line.as_bytes(), b"\n", data].concat())
-            .wait_with_output()
-            .unwrap()
-    }
-
-    #[test]
-    fn values_stay_text() {
-        let text = "a'b\"\n$(echo c) `d` \\n ü\n";
-        let environment =
-            [("VALUE", text), ("a.b", "x")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let words = ["sh", "-c", "printf %s \"$VALUE$1$PWD\"", "sh", text].map(str::to_owned);
-        let output = run(&command(&words, &environment.into(), "/"), b"");
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            format!("\n{text}{text}/")
-        );
-    }
-
-    #[test]
-    fn truncated_input_has_no_effect() {
-        assert_eq!(
-            spawn("test", b"echo ran").wait_with_output().unwrap().stdout,
-            b"\n"
-        );
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("it's/new");
-        let write =
-            |length, append, data| run(&write_file(file.to_str().unwrap(), length, append), data).status;
-        assert!(write(3, false, b"a\0\n").success() && write(1, true, b"\xff").success());
-        assert!(!write(9, false, b"short").success());
-        assert_eq!(std::fs::read(&file).unwrap(), b"a\0\n\xff");
-    }
-
-    #[test]
-    fn missing_program_does_not_open_the_gate() {
-        for (program, directory) in [
-            ("/no/program", "/"),
-            ("no-such-program", "/"),
-            ("sh", "/no/directory"),
-        ] {
-            let (line, _) = launch(&LaunchRequest {
-                command: vec![program.to_owned()],
-                directory: directory.to_owned(),
-                ..LaunchRequest::default()
-            });
-            // Without the part that writes, in case the check lets it through.
-            let output = run(&line[..line.find("umask").unwrap()], b"").stdout;
-            assert!(
-                output[1..].starts_with(CANNOT_RUN.as_bytes()),
-                "{program} {directory}"
-            );
-        }
-    }
-}
+mod tests;

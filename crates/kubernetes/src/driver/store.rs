@@ -19,14 +19,14 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::DriverConfig;
-use super::api::{ApiError, CONFLICT, FORBIDDEN, NOT_FOUND, except, request};
+use super::api::{ApiError, CONFLICT, FORBIDDEN, NOT_FOUND, except, from_manifest, request};
 use super::manifest::{Holder, Manifests};
 use super::record::{self, Observation, Phase, Record};
 use super::view::View;
 use crate::labels;
 
 /// Number of cycles that may end in a conflict before the call fails.
-const CONFLICT_ATTEMPTS: u32 = 8;
+pub const CONFLICT_ATTEMPTS: u32 = 8;
 /// Maximum number of cycles that run concurrently in the background.
 pub const CONCURRENT_CYCLES: usize = 16;
 
@@ -57,6 +57,8 @@ pub struct Store {
     pub pods: Api<Pod>,
     /// The highest fencing token in a call or a record.
     epoch: AtomicU64,
+    /// The highest fencing token in a call. 0 before the first.
+    pub own_epoch: watch::Sender<u64>,
     loaded: OnceCell<()>,
     slots: Mutex<BTreeMap<Holder, Arc<Slot>>>,
 }
@@ -68,6 +70,7 @@ impl Store {
             host: format!("{host:016x}"),
             config,
             epoch: AtomicU64::new(0),
+            own_epoch: watch::Sender::new(0),
             loaded: OnceCell::new(),
             slots: Mutex::default(),
         }
@@ -87,10 +90,12 @@ impl Store {
         format!("{}={}", labels::HOST, self.host)
     }
 
-    /// Waits until all records have been read once, and checks a call's fencing token, which it returns.
+    /// Waits until all records have been read and stamped once, and checks a call's fencing token, which it returns.
     pub async fn admit(&self, call: &Option<Call>) -> Result<u64, Status> {
-        self.loaded.get_or_try_init(|| self.load()).await?;
         let epoch = call.as_ref().map_or(0, |call| call.epoch);
+        self.own_epoch
+            .send_if_modified(|own| std::mem::replace(own, epoch.max(*own)) < epoch);
+        self.loaded.get_or_try_init(|| self.load()).await?;
         check_epoch(epoch, self.epoch.fetch_max(epoch, Ordering::SeqCst)).map(|()| epoch)
     }
 
@@ -106,13 +111,19 @@ impl Store {
                     .filter_map(|object| Holder::parse(object.annotations())),
             );
         }
-        holders.retain(|holder| self.slot(*holder).view.borrow().is_none());
+        let epoch = *self.own_epoch.borrow();
+        let is_stamped = |holder| {
+            let slot = self.slot(holder);
+            let view = slot.view.borrow();
+            view.as_ref().is_some_and(|view| view.record.epoch >= epoch)
+        };
+        holders.retain(|holder| !is_stamped(*holder));
         let cycles = futures::stream::iter(holders).map(|holder| async move {
             match self.sync(holder).await {
                 // Every call about this holder fails, so the others can proceed.
                 Err(status) if status.code() == Code::DataLoss => Ok(()),
-                // The record has been read, and only acting on it has failed.
-                Err(_) if self.slot(holder).view.borrow().is_some() => Ok(()),
+                // The record has been stamped, and only acting on it has failed.
+                Err(_) if is_stamped(holder) => Ok(()),
                 other => other.map(drop),
             }
         });
@@ -207,16 +218,18 @@ impl Store {
         let stored = object.as_ref().map(parse_record).transpose()?;
         let mut record = stored.clone();
         let (mut pod, problem) = self.observe(object.as_ref(), &mut record).await?;
+        let highest = record.as_ref().map_or(0, |record| record.epoch);
+        self.epoch.fetch_max(highest, Ordering::SeqCst);
+        let epoch = change.map_or(*self.own_epoch.borrow(), |change| change.epoch);
+        check_epoch(epoch, highest)?;
         if let Some(change) = change {
-            check_epoch(change.epoch, record.as_ref().map_or(0, |record| record.epoch))?;
             (change.apply)(&mut record)?;
-            record.iter_mut().for_each(|record| record.epoch = change.epoch);
         }
-        let Some(record) = record else {
+        let Some(mut record) = record else {
             slot.view.send_replace(None);
             return Ok(true);
         };
-        self.epoch.fetch_max(record.epoch, Ordering::SeqCst);
+        record.epoch = epoch;
         if let Some(previous) = pod.take_if(|pod| pod.name_any() != record.pod) {
             self.release_pod(&previous, true).await?;
         }
@@ -233,7 +246,7 @@ impl Store {
         }
         let view = object.map(|object| View::new(holder, &object, record.clone(), problem, pod.as_ref()));
         slot.view.send_replace(view);
-        self.act(&record, pod.as_ref()).await?;
+        self.act(holder, &record, pod.as_ref()).await?;
         if record.phase == Phase::Forgotten && !holder.is_claim {
             let options = DeleteParams::default();
             request(&format!("delete {name}"), || api.delete_opt(&name, &options)).await?;
@@ -300,7 +313,7 @@ impl Store {
     }
 
     /// Carries out what a stored record implies.
-    async fn act(&self, record: &Record, pod: Option<&Pod>) -> Result<(), ApiError> {
+    async fn act(&self, holder: Holder, record: &Record, pod: Option<&Pod>) -> Result<(), Status> {
         match (pod, record.stop_grace_seconds) {
             (Some(pod), Some(grace)) if record.is_live() => self.delete_pod(pod, grace).await?,
             (Some(pod), grace) if !record.is_live() => {
@@ -309,9 +322,39 @@ impl Store {
                     grace.is_none() && record.phase != Phase::Forgotten && record::exit(pod).is_some();
                 self.release_pod(pod, !is_kept).await?;
             }
+            (Some(pod), None) if stamp(pod) < record.epoch => {
+                // A released agent's Pod also lacks this label.
+                let labels = json!({labels::SPACE: holder.space.to_string()});
+                self.patch_pod(&record.pod, record.epoch, &labels).await?;
+            }
             _ => {}
         }
         Ok(())
+    }
+
+    /// Sets labels of a Pod and stamps it, unless a later agent has. Returns its new `resourceVersion`.
+    pub async fn patch_pod(&self, name: &str, epoch: u64, labels: &Value) -> Result<Option<String>, Status> {
+        let options = PatchParams::default();
+        for _ in 0..CONFLICT_ATTEMPTS {
+            let pod = self
+                .read_pod(name)
+                .await?
+                .ok_or_else(|| Status::not_found("the Pod has been removed"))?;
+            check_epoch(epoch, stamp(&pod))?;
+            let patch = Patch::Merge(json!({"metadata": {
+                "resourceVersion": pod.resource_version(),
+                "labels": labels,
+                "annotations": {labels::EPOCH: epoch.to_string()},
+            }}));
+            let patched = request(&format!("label Pod {name}"), || {
+                self.pods.patch(name, &options, &patch)
+            })
+            .await;
+            if let Some(pod) = except(CONFLICT, patched)? {
+                return Ok(pod.resource_version());
+            }
+        }
+        Err(Status::unavailable(format!("Pod {name} keeps changing")))
     }
 
     pub async fn read_pod(&self, name: &str) -> Result<Option<Pod>, ApiError> {
@@ -353,15 +396,17 @@ impl Store {
     }
 }
 
-/// Converts a manifest into the type that the client sends.
-pub fn from_manifest<T: serde::de::DeserializeOwned>(manifest: Value) -> Result<T, ApiError> {
-    serde_json::from_value(manifest).map_err(|error| ApiError {
-        code: 400,
-        message: format!("invalid manifest: {error}"),
-    })
+/// Returns the fencing token with which a Pod or a Service is stamped.
+pub fn stamp(object: &impl ResourceExt) -> u64 {
+    object
+        .annotations()
+        .get(labels::EPOCH)
+        .and_then(|epoch| epoch.parse().ok())
+        .unwrap_or(0)
 }
 
-fn check_epoch(epoch: u64, highest: u64) -> Result<(), Status> {
+/// Fails if another agent has used a higher fencing token.
+pub fn check_epoch(epoch: u64, highest: u64) -> Result<(), Status> {
     if epoch < highest {
         Err(Status::failed_precondition(format!(
             "epoch {epoch} is stale; an agent has used {highest}"

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -22,11 +21,8 @@ use tonic::Status;
 use super::manifest::Holder;
 use super::store::{CONCURRENT_CYCLES, Store};
 use super::view::View;
+use crate::cache::{WATCH_RETRY_DELAY, WATCH_TIMEOUT_SECONDS};
 
-/// Delay before a failed watch is resumed.
-const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time after which the server ends a watch, in seconds. It also bounds how long a dead connection goes unnoticed.
-const WATCH_TIMEOUT_SECONDS: u32 = 60;
 /// Interval at which failed cycles are repeated and starts with a problem are checked.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -41,13 +37,13 @@ struct Queue {
 }
 
 /// Keeps the views current, forever.
-pub async fn run(store: Arc<Store>) {
+pub async fn run(store: &Store) {
     let queue = Queue::default();
     tokio::join!(
-        follow(store.pods.clone(), true, &store, &queue),
-        follow(store.holders(true), false, &store, &queue),
-        follow(store.holders(false), false, &store, &queue),
-        work(&store, &queue),
+        follow(store.pods.clone(), true, store, &queue),
+        follow(store.holders(true), false, store, &queue),
+        follow(store.holders(false), false, store, &queue),
+        work(store, &queue),
     );
 }
 

@@ -28,6 +28,9 @@ pub struct Request {
     pub object: Option<Object>,
     pub old_object: Option<Object>,
     pub dry_run: Option<bool>,
+    /// The whole `AdmissionReview`, for a reviewer of other resources.
+    #[serde(skip)]
+    pub body: Vec<u8>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -35,6 +38,7 @@ pub struct Resource {
     pub resource: String,
 }
 
+/// Who has made a request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct User {

@@ -1,5 +1,7 @@
 //! Performs the steps of a review. Every error ends in a denial.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use holdfast_client::v1::{AdmitRequest, GuardDecision};
 use holdfast_client::{chain, ignore_not_found};
@@ -8,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::decide::{self, Step};
 use super::review::{Request, Verdict};
+use super::server::Reviewer;
 
 /// The systems that a review consults.
 #[async_trait]
@@ -37,6 +40,19 @@ impl Backend for Clusters {
 
     async fn admit(&self, request: AdmitRequest) -> Result<Option<GuardDecision>, String> {
         ignore_not_found(self.holdfast.admit(request).await).map_err(|error| error.to_string())
+    }
+}
+
+/// Reviews the requests that can disrupt an instance.
+pub struct Disruptions {
+    pub backend: Arc<dyn Backend>,
+    pub agent_users: Vec<String>,
+}
+
+#[async_trait]
+impl Reviewer for Disruptions {
+    async fn review(&self, request: &Request) -> Verdict {
+        review(&*self.backend, request, &self.agent_users).await
     }
 }
 

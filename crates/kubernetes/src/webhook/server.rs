@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use env::{Connection, Incoming, NetListener};
 use futures::StreamExt;
 use holdfast_tls::tokio_rustls::server::TlsStream;
@@ -21,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use types::limits::{WEBHOOK_CONNECTIONS, WEBHOOK_REQUEST_BYTES, WEBHOOK_REVIEWS};
 
 use super::review::{Request, Review, Verdict};
-use super::reviewer::{Backend, review};
 use super::{Config, Error, Monitor};
 
 const PATH: &str = "/validate";
@@ -38,10 +38,17 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The response to a request that is not a review.
 type Rejection = (StatusCode, String);
 
+/// Decides on admission requests.
+#[async_trait]
+pub trait Reviewer: Send + Sync {
+    /// Decides on one request. The server limits the time.
+    async fn review(&self, request: &Request) -> Verdict;
+}
+
 pub struct Server {
     config: Config,
     tls: Tls,
-    backend: Arc<dyn Backend>,
+    reviewer: Arc<dyn Reviewer>,
     monitor: Monitor,
     reviews: Semaphore,
     stopping: CancellationToken,
@@ -50,7 +57,7 @@ pub struct Server {
 
 impl Server {
     /// Reads the TLS files.
-    pub fn new(config: Config, backend: Arc<dyn Backend>, monitor: Monitor) -> Result<Server, Error> {
+    pub fn new(config: Config, reviewer: Arc<dyn Reviewer>, monitor: Monitor) -> Result<Server, Error> {
         Ok(Server {
             tls: Tls::load(TlsFiles {
                 ca: config.client_ca.clone(),
@@ -58,7 +65,7 @@ impl Server {
                 key: Some(config.key.clone()),
             })?,
             config,
-            backend,
+            reviewer,
             monitor,
             reviews: Semaphore::new(WEBHOOK_REVIEWS),
             stopping: CancellationToken::new(),
@@ -153,8 +160,21 @@ impl Server {
         Ok(response)
     }
 
+    fn is_own_path(&self, path: &str) -> bool {
+        let expected = match self.config.token.as_str() {
+            "" => PATH.to_owned(),
+            token => format!("{PATH}/{token}"),
+        };
+        // The time does not depend on where they differ.
+        let difference = path
+            .bytes()
+            .zip(expected.bytes())
+            .fold(0, |bits, (a, b)| bits | (a ^ b));
+        path.len() == expected.len() && difference == 0
+    }
+
     async fn handle(&self, request: hyper::Request<Body>) -> Result<String, Rejection> {
-        if request.method() != Method::POST || request.uri().path() != PATH {
+        if request.method() != Method::POST || !self.is_own_path(request.uri().path()) {
             return Err((
                 StatusCode::NOT_FOUND,
                 format!("POST an AdmissionReview to {PATH}"),
@@ -168,7 +188,7 @@ impl Server {
             return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
         };
         let request = request?;
-        let reviewing = review(&*self.backend, &request, &self.config.agent_users);
+        let reviewing = self.reviewer.review(&request);
         let verdict = timeout_at(deadline, reviewing).await;
         let verdict =
             verdict.unwrap_or_else(|_| Verdict::Failed(format!("no decision in {REVIEW_TIMEOUT:?}")));
@@ -207,5 +227,8 @@ async fn read(body: Body) -> Result<Request, Rejection> {
         Err(error) => return Err(invalid(error.to_string())),
     };
     let review = serde_json::from_slice::<Review>(&bytes).map_err(|error| invalid(error.to_string()))?;
-    Ok(review.request)
+    Ok(Request {
+        body: bytes.into(),
+        ..review.request
+    })
 }

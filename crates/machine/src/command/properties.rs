@@ -105,6 +105,7 @@ fn min_cluster_version(body: &Body) -> ClusterVersion {
                 | Change::SetReplication(_)
                 | Change::ChangeReplicas(_),
             ) => ZONES_SINCE,
+            Some(Change::SetAllowances(_)) => types::epoch::MANAGED_SERVICES_SINCE,
             Some(Change::ClaimRoutes(_) | Change::AllowHostNames(_)) => types::epoch::APPLICATIONS_SINCE,
             Some(Change::RemoveDestroyedNode(_)) => PARTITION_RECOVERY_SINCE,
             _ => CLUSTER_VERSION_OLDEST,

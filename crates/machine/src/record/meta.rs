@@ -2,6 +2,7 @@
 //! Also defines the commands that change it.
 
 mod alarm;
+mod allowances;
 mod host;
 mod moves;
 mod namespace_ids;
@@ -19,6 +20,7 @@ use crate::command::NamespaceSettings;
 use crate::guard::GuardPolicy;
 
 pub use alarm::{Alarm, AlarmKind, SetAlarm};
+pub use allowances::{Allowances, SetAllowances, is_allowed};
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
 pub use moves::{
     AbortAttempt, CommitAttempt, MoveChange, MoveCommand, MoveState, Moves, RecoverPartition, RecoveredSlots,
@@ -58,6 +60,9 @@ pub struct Namespace {
     /// For a namespace, the patterns of the host names that its services may claim.
     #[prost(string, repeated, tag = "6")]
     pub allowed_host_names: Vec<String>,
+    /// For a namespace, what its services may use.
+    #[prost(message, optional, tag = "7")]
+    pub allowances: Option<Allowances>,
 }
 
 /// The namespace for clients that do not specify one. Every cluster has it.
@@ -161,7 +166,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub change: Option<Change>,
 }
@@ -307,6 +312,9 @@ pub enum Change {
     /// Replaces the host names that a namespace's services may claim, and revokes their others.
     #[prost(message, tag = "35")]
     AllowHostNames(AllowHostNames),
+    /// Replaces what a namespace's services may use.
+    #[prost(message, tag = "36")]
+    SetAllowances(Box<SetAllowances>),
 }
 
 /// See [`Change::DeleteNamespace`].

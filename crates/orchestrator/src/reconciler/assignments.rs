@@ -194,7 +194,28 @@ pub(super) fn for_host(
             .collect(),
         orders,
         partial: false,
+        listeners: records
+            .spec()
+            .filter(|_| is_kubernetes)
+            .map(listeners)
+            .unwrap_or_default(),
     }
+}
+
+/// See `HostOrders.listeners`.
+fn listeners(spec: &Spec) -> Vec<v1::Listener> {
+    let traffic = spec.published_traffic();
+    let mut all: Vec<v1::Listener> = traffic.listeners.iter().map(transcode).collect();
+    all.extend(traffic.listen.iter().map(|address| v1::Listener {
+        address: address.clone(),
+        port: traffic.port.clone(),
+        component: traffic.component.clone(),
+        ..v1::Listener::default()
+    }));
+    for listener in all.iter_mut().filter(|listener| listener.port.is_empty()) {
+        listener.port = spec.part(&listener.component).map(first_port).unwrap_or_default();
+    }
+    all
 }
 
 /// Builds the part of one host's assignment that concerns these groups.
@@ -301,6 +322,8 @@ fn order(
                     .map(|secret| secret.name.clone())
                     .unwrap_or_default(),
                 ports: next.launch.ports.iter().map(|port| port.name.clone()).collect(),
+                user: next.launch.user.clone(),
+                limits: next.launch.limits.as_ref().map(transcode),
             }),
         stateful: is_kubernetes && spec.volume.is_some(),
         anti_affinity: if is_kubernetes {

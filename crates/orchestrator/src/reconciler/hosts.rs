@@ -85,6 +85,14 @@ impl Default for Hosts {
 }
 
 impl Hosts {
+    /// Whether a later one of the agents that take turns to serve a host is connected.
+    pub fn is_superseded(&self, host: u64, hello: &v1::HostHello) -> bool {
+        let hosts = self.known.lock();
+        hosts
+            .get(&host)
+            .is_some_and(|state| state.connection.is_ok() && state.hello.agent_epoch > hello.agent_epoch)
+    }
+
     /// Registers a new connection from a host, and closes its previous one.
     pub fn connect(&self, host: u64, hello: v1::HostHello) -> Arc<HostConnection> {
         let connection = Arc::new(HostConnection::default());
@@ -273,7 +281,13 @@ impl Hosts {
         space: &KeySpace,
         spec: Option<&Spec>,
     ) -> BTreeMap<u64, ObservedHost> {
-        let mut hosts = self.observe_sites(&core.map(), space.id.0);
+        let map = core.map();
+        let mut hosts = self.observe_sites(&map, space.id.0);
+        if let Some(allowances) = map.allowances(crate::service_name(space).0) {
+            for host in hosts.values_mut() {
+                host.is_forbidden = !allowances.allows_site(host.site_name());
+            }
+        }
         let components = spec.iter().flat_map(|spec| &spec.components);
         let rules = components
             .map(|component| &component.spec)

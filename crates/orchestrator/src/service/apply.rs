@@ -5,6 +5,7 @@ use machine::record::meta::{Change as MetaChange, Namespace, service_space};
 use node::{KeySpace, ServerError, meta_command};
 use proto::v1;
 use service_machine::command::Apply;
+use service_machine::managed::{Requester, Verdict};
 use service_machine::volume::DesiredChange;
 use service_machine::{Change, ServiceCommand, ServiceRecords, Spec};
 use types::PartitionId;
@@ -37,6 +38,7 @@ pub(super) async fn apply(
     let before = current.as_ref().map(|(_, before)| before);
     service.pin_secrets(namespace, &mut spec, before).await?;
     service.check_routes(namespace, &request.name, &spec).await?;
+    service.check_allowances(namespace, &spec).await?;
     let desired: Option<Spec> = before.map(transcode);
     let mut warnings = service
         .resolve_images(namespace, &mut spec, desired.as_ref())
@@ -188,6 +190,14 @@ async fn check_dry_run(
     let Some(space) = space else { return Ok(()) };
     let records = view::read_records(&service.core, space).await?;
     if let Some(old) = records.spec() {
+        let requester = Requester {
+            resource: service.managed_by.as_ref(),
+            takes_over: service.take_over,
+        };
+        let verdict = requester.apply(records.service.managed_by.as_ref(), old, &apply.spec);
+        if verdict.map_err(ServerError::Refused)? != Verdict::Apply {
+            return Ok(());
+        }
         let gate = service.gate(space, &records);
         let checked = guard::enforce(&gate.request_spec(old, &apply.spec, &service.initiator()));
         // The CLI begins every apply with a dry run, so this is the only trace of a denied one.

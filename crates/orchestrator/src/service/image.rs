@@ -65,12 +65,15 @@ impl Service {
     /// Asks a host on which the image could run.
     async fn look_up(&self, namespace: &str, image: &str, part: &Spec) -> Result<String, String> {
         let driver = &part.launch.driver;
-        let hosts = self.services.hosts.observe_sites(&self.core.map(), 0);
+        let map = self.core.map();
+        let hosts = self.services.hosts.observe_sites(&map, 0);
+        let allowances = map.allowances(namespace).cloned().unwrap_or_default();
         let mut suitable = hosts.into_iter().filter(|(_, host)| {
             let mut labels = part.placement.labels.iter();
             host.drivers.contains(driver)
                 && !host.driver_errors.contains_key(driver)
                 && host.silent_ms == 0
+                && allowances.allows_site(host.site_name())
                 && labels.all(|(name, value)| host.labels.get(name) == Some(value))
         });
         let found = suitable.find_map(|(id, host)| Some((self.queryable_host(id).ok()?, host.name)));

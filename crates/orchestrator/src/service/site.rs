@@ -1,7 +1,7 @@
 //! The `Sites` gRPC service.
 
 use machine::outcome::RefusalKind;
-use machine::record::meta::{Change, Host, RemoveSite, SetSiteDraining, Site};
+use machine::record::meta::{Change, Host, RemoveSite, SetAllowances, SetSiteDraining, Site};
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, ServerError};
 use planner::services::is_cut_off;
@@ -10,7 +10,8 @@ use proto::v1::sites_server::Sites;
 use service_machine::{Instance, InstanceState, ServiceRecords};
 use tonic::{Request, Response};
 
-use super::{Service, refused, view};
+use super::{Service, namespace_or_default, refused, view};
+use crate::reconciler::wire::transcode;
 
 #[tonic::async_trait]
 impl Sites for Service {
@@ -58,6 +59,28 @@ impl Sites for Service {
         self.check_site_is_empty(&name).await?;
         self.change_site(Change::RemoveSite(RemoveSite { name })).await?;
         Ok(Response::new(v1::RemoveSiteResponse {}))
+    }
+
+    async fn set_allowances(
+        &self,
+        request: Request<v1::NamespaceAllowances>,
+    ) -> RpcResult<v1::NamespaceAllowances> {
+        let request = request.into_inner();
+        let namespace = namespace_or_default(&request.namespace);
+        let change = Change::SetAllowances(Box::new(SetAllowances {
+            namespace: namespace.to_owned(),
+            allowances: request.allowances.as_ref().map(transcode).unwrap_or_default(),
+        }));
+        self.meta().change(change, None).await?;
+        self.allowances(namespace).await.map(Response::new)
+    }
+
+    async fn get_allowances(
+        &self,
+        request: Request<v1::GetAllowancesRequest>,
+    ) -> RpcResult<v1::NamespaceAllowances> {
+        let namespace = namespace_or_default(&request.get_ref().namespace);
+        self.allowances(namespace).await.map(Response::new)
     }
 }
 

@@ -11,9 +11,12 @@ use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, MetaWriter, Proposed, ServerError, command, request};
 use proto::v1;
 use service_machine::{Change, Desired, ServiceCommand};
-use types::epoch::SERVICE_SESSIONS_SINCE;
+use tonic::Status;
+use types::epoch::{MANAGED_SERVICES_SINCE, SERVICE_SESSIONS_SINCE};
+use types::limits::SERVICE_TEXT_BYTES;
 
 use super::{Service, allocated, refused};
+use crate::reconciler::wire::transcode;
 
 /// What the first attempt of a request found.
 #[derive(Clone, Copy)]
@@ -37,6 +40,28 @@ impl Service {
         let is_set = |session: &v1::Session| session.client_id != 0 && session.seq != 0;
         let session = field.filter(is_set).or(request::session()?).filter(is_set);
         Ok(session.filter(|_| self.core.map().version() >= SERVICE_SESSIONS_SINCE))
+    }
+
+    /// Returns a handle that applies or deletes on behalf of a resource, or in spite of one.
+    pub(super) fn on_behalf_of(
+        self,
+        resource: Option<&v1::ManagingResource>,
+        take_over: bool,
+    ) -> Result<Service, Status> {
+        let texts = resource
+            .into_iter()
+            .flat_map(|it| [&it.cluster, &it.namespace, &it.name, &it.uid, &it.digest]);
+        if texts.into_iter().any(|text| text.len() > SERVICE_TEXT_BYTES) {
+            return Err(Status::invalid_argument(format!(
+                "a field of `managed_by` exceeds {SERVICE_TEXT_BYTES} bytes"
+            )));
+        }
+        Ok(Service {
+            managed_by: resource.map(transcode),
+            // An older cluster has nothing to take over.
+            take_over: take_over && self.core.map().version() >= MANAGED_SERVICES_SINCE,
+            ..self
+        })
     }
 
     pub(super) fn meta(&self) -> MetaWriter {
@@ -84,6 +109,8 @@ impl Service {
         let body = Body::from(ServiceCommand {
             force: self.force,
             initiator: self.has_sites().then(|| self.initiator()),
+            managed_by: self.managed_by.clone(),
+            take_over: self.take_over,
             ..request
         });
         let command = Command {

@@ -18,6 +18,7 @@ const FULL_DISK_PERCENT: u32 = 99;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle<'a> {
     Unavailable,
+    Forbidden,
     /// With the site that the instance's ordinal belongs to, if any.
     Site(Option<&'a str>),
     Preemptible,
@@ -42,6 +43,9 @@ impl Obstacle<'_> {
         match self {
             Obstacle::Unavailable | Obstacle::Labels | Obstacle::Capacity => {
                 "no host has enough free CPU and memory and the required labels".to_owned()
+            }
+            Obstacle::Forbidden => {
+                "no host is available in the sites that the namespace is allowed".to_owned()
             }
             Obstacle::Site(Some(site)) => {
                 format!("no host is available in site {site}, which has its ordinal")
@@ -74,6 +78,7 @@ impl Obstacle<'_> {
     pub(super) fn on_host(&self, host: &ObservedHost) -> String {
         let site = host.site_name();
         match self {
+            Obstacle::Forbidden => "not in a site that the namespace is allowed".to_owned(),
             Obstacle::Unavailable if !host.is_reachable() => "unreachable".to_owned(),
             Obstacle::Unavailable if host.draining => "draining".to_owned(),
             Obstacle::Unavailable => "a launch has timed out there".to_owned(),
@@ -281,7 +286,9 @@ impl Constraints<'_> {
             None => self.shares.is_empty() || self.share(host).is_some(),
         };
         let mut separate = placement.separate_from.iter();
-        if let Some(error) = host.driver_errors.get(&self.launch.driver) {
+        if host.is_forbidden {
+            Some(Obstacle::Forbidden)
+        } else if let Some(error) = host.driver_errors.get(&self.launch.driver) {
             Some(Obstacle::DriverFailing(error.clone()))
         } else if !host.is_reachable() || host.draining || self.stuck.contains(&id) {
             Some(Obstacle::Unavailable)

@@ -63,6 +63,8 @@ pub struct ObservedHost {
     pub site: Option<ObservedSite>,
     /// It has no registered site, and the hosts without one count as cut off. [`super::join_sites`] fills this in.
     pub is_in_outage: bool,
+    /// Its site is not among those that the service's namespace is allowed.
+    pub is_forbidden: bool,
 }
 
 /// The smoothed use of a host's resources by all of its processes, in percent.
@@ -362,6 +364,11 @@ impl HostReport {
 }
 
 impl ObservedHost {
+    /// Whether nothing has come from it for this long. One that has never connected to this controller has no known duration.
+    pub(crate) fn has_been_silent_for(&self, duration_ms: u64) -> bool {
+        self.silent_ms >= duration_ms || (self.unreachable && self.silent_ms == 0)
+    }
+
     /// Whether the host is known to be reachable.
     pub fn is_reachable(&self) -> bool {
         !self.unreachable && !self.reachability_unknown

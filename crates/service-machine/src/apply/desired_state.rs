@@ -11,6 +11,7 @@ use types::limits;
 use super::{Edit, allocated, require_found};
 use crate::command::{Apply, Remove, Restart, Rollback, Scale, SetDesired, SetInstanceIntent};
 use crate::guard::action;
+use crate::managed::{ManagingResource, Requester, Verdict};
 use crate::record::TRAFFIC;
 use crate::secret::rejected_rotation;
 use crate::{Desired, Family, InstanceIntent, InstanceState, Spec, Version, read};
@@ -18,8 +19,43 @@ use machine::apply::{CommandError, kv_write, refusal, refusal_with_detail};
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 
 impl Edit<'_, '_> {
-    pub(super) fn apply(&mut self, request: &Apply) -> Result<CommandResult, CommandError> {
+    /// Applies a specification if the service's managing resource allows that, and records a change of that resource.
+    pub(super) fn apply_as(
+        &mut self,
+        requester: Requester<'_>,
+        request: &Apply,
+    ) -> Result<CommandResult, CommandError> {
         self.check_not_deleted()?;
+        let stored = self.service.managed_by.clone();
+        let is_managed = stored.is_some() || requester.resource.is_some();
+        let verdict = if is_managed && self.stored.is_some() && request.rotation.is_empty() {
+            requester.apply(stored.as_ref(), &*self.desired_spec()?, &request.spec)?
+        } else {
+            Verdict::Apply
+        };
+        let unchanged = allocated(self.service.version, self.service.generation);
+        let (result, version) = match verdict {
+            Verdict::Ignore => return Ok(unchanged),
+            Verdict::Record => (unchanged, stored.as_ref().map_or(0, |stored| stored.version)),
+            Verdict::Apply => (self.apply(request)?, self.service.version),
+        };
+        if let Some(resource) = requester.resource {
+            self.service.managed_by = Some(ManagingResource {
+                version,
+                taken_over: false,
+                ..resource.clone()
+            });
+        } else if let Some(stored) = stored.filter(|stored| requester.takes_over && !stored.taken_over) {
+            self.record_event(0, "", "", &format!("taken over from {stored}"));
+            self.service.managed_by = Some(ManagingResource {
+                taken_over: true,
+                ..stored
+            });
+        }
+        Ok(result)
+    }
+
+    fn apply(&mut self, request: &Apply) -> Result<CommandResult, CommandError> {
         let desired = self.service.version;
         let overlay = &self.context.overlay;
         // Checked first, so that a retry succeeds even though its preconditions no longer hold.
@@ -162,12 +198,18 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn set_desired(&mut self, request: &SetDesired) -> Result<CommandResult, CommandError> {
+    pub(super) fn set_desired(
+        &mut self,
+        requester: Requester<'_>,
+        request: &SetDesired,
+    ) -> Result<CommandResult, CommandError> {
         let desired = request.desired();
+        let old = self.service.desired();
         if desired != Desired::Deleted {
             self.check_not_deleted()?;
+        } else if old != desired {
+            requester.delete(self.service.managed_by.as_ref())?;
         }
-        let old = self.service.desired();
         if old != desired {
             self.service.set_desired(desired);
             self.record_event(0, &format!("{old:?}"), &format!("{desired:?}"), "wanted");

@@ -2,8 +2,8 @@
 
 use types::ClusterVersion;
 use types::epoch::{
-    APPLICATIONS_SINCE, AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, ROLLOUTS_SINCE,
-    SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE,
+    APPLICATIONS_SINCE, AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, MANAGED_SERVICES_SINCE,
+    ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE,
 };
 
 use super::{Change, GroupStep, ServiceCommand, SetPolicies, Step};
@@ -12,6 +12,9 @@ use crate::record::{Instance, Rollout, Status};
 impl ServiceCommand {
     /// See [`machine::command::Properties::min_cluster_version`].
     pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
+        if self.managed_by.is_some() || self.take_over {
+            return MANAGED_SERVICES_SINCE;
+        }
         if self.change.as_ref().is_some_and(Change::has_database_fields) {
             return DATABASE_OPERATIONS_SINCE;
         }

@@ -47,7 +47,8 @@ impl Spec {
 
     pub(super) fn validate_container(&self, errors: &mut ValidationErrors) {
         let launch = &self.launch;
-        let is_possible = !launch.has_container_options() || launch.driver == "docker";
+        let is_possible =
+            launch.driver == "docker" || (launch.container.is_none() && launch.registry_secret().is_none());
         errors.require(is_possible, "container", "requires `image`");
         let registries = launch.secrets.iter().filter(|secret| secret.registry);
         errors.at_most(registries.clone().count(), 1, "container.registry_secret");

@@ -145,4 +145,42 @@ fn validate_kubernetes(options: &KubernetesOptions, errors: &mut ValidationError
         "kubernetes.storage",
     );
     validate_labels(&options.node_selector, "kubernetes.node_selector", errors);
+    validate_pod_options(options, errors);
+}
+
+fn validate_pod_options(options: &KubernetesOptions, errors: &mut ValidationErrors) {
+    for (field, name) in [
+        ("kubernetes.service_account", &options.service_account),
+        ("kubernetes.priority_class", &options.priority_class),
+    ] {
+        errors.require(
+            name.is_empty() || is_plain_name(name),
+            field,
+            "must be the name of an object",
+        );
+    }
+    let field = "kubernetes.image_pull_secrets";
+    errors.at_most(options.image_pull_secrets.len(), limits::POD_OPTIONS, field);
+    let are_names = options.image_pull_secrets.iter().all(|name| is_plain_name(name));
+    errors.require(are_names, field, "must be names of Secrets");
+
+    let is_key = |key: &str| key.splitn(2, '/').all(is_plain_name);
+    let is_toleration = |text: &String| {
+        let (taint, effect) = text.split_once(':').unwrap_or((text, "NoSchedule"));
+        let (key, value) = taint.split_once('=').unwrap_or((taint, "any"));
+        is_key(key)
+            && is_plain_name(value)
+            && ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect)
+    };
+    let field = "kubernetes.tolerations";
+    errors.at_most(options.tolerations.len(), limits::POD_OPTIONS, field);
+    let text = "each must be KEY[=VALUE][:EFFECT], such as dedicated=db:NoSchedule";
+    errors.require(options.tolerations.iter().all(is_toleration), field, text);
+
+    let field = "kubernetes.annotations";
+    errors.at_most(options.annotations.len(), limits::POD_OPTIONS, field);
+    for key in options.annotations.keys() {
+        let text = format!("{key:?} must be [PREFIX/]NAME, with a prefix other than holdfast.io");
+        errors.require(is_key(key) && !key.starts_with("holdfast.io/"), field, text);
+    }
 }

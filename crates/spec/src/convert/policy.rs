@@ -43,6 +43,11 @@ impl From<Kubernetes> for v1::KubernetesOptions {
             storage_bytes: options.storage.unwrap_or_default().0,
             storage_class: options.storage_class.unwrap_or_default(),
             node_selector: options.node_selector.unwrap_or_default(),
+            service_account: options.service_account.unwrap_or_default(),
+            image_pull_secrets: options.image_pull_secrets.unwrap_or_default(),
+            tolerations: options.tolerations.unwrap_or_default(),
+            annotations: options.annotations.unwrap_or_default(),
+            priority_class: options.priority_class.unwrap_or_default(),
         }
     }
 }
@@ -55,6 +60,11 @@ impl From<v1::KubernetesOptions> for Kubernetes {
             storage: some(Size(options.storage_bytes)),
             storage_class: some(options.storage_class),
             node_selector: some(options.node_selector),
+            service_account: some(options.service_account),
+            image_pull_secrets: some(options.image_pull_secrets),
+            tolerations: some(options.tolerations),
+            annotations: some(options.annotations),
+            priority_class: some(options.priority_class),
         }
     }
 }

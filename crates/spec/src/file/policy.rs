@@ -62,6 +62,11 @@ pub struct Kubernetes {
     pub storage: Option<Size>,
     pub storage_class: Option<String>,
     pub node_selector: Option<BTreeMap<String, String>>,
+    pub service_account: Option<String>,
+    pub image_pull_secrets: Option<Vec<String>>,
+    pub tolerations: Option<Vec<String>>,
+    pub annotations: Option<BTreeMap<String, String>>,
+    pub priority_class: Option<String>,
 }
 
 /// The number of instances that a change may disrupt concurrently.

@@ -328,7 +328,7 @@ async fn call(channel: Channel, keyed: &KeyedRequest<Request>) -> Result<Respons
         namespace: namespace.clone(),
         name: name.clone(),
         desired: desired.into(),
-        session: None,
+        ..v1::WantServiceRequest::default()
     };
     match &keyed.request {
         Request::GetStatus => {

@@ -26,8 +26,17 @@ impl StepRunner {
         driver: Arc<dyn SandboxDriver>,
         instance: InstanceView<'_>,
         context: InstanceContext,
-        request: LaunchRequest,
+        mut request: LaunchRequest,
     ) -> Job {
+        let group = instance
+            .record
+            .assignment
+            .as_ref()
+            .and_then(|order| order.group.as_ref());
+        if request.stop_signal.is_empty() && group.is_some_and(|group| group.archives) {
+            // The sandbox has to outlive the program, so it must know how to stop that alone.
+            request.stop_signal = "SIGTERM".to_owned();
+        }
         let launches = self.launches.clone();
         let Some(sandbox) = context.sandbox.clone() else {
             let request = prepare_request(instance, request);
@@ -114,6 +123,11 @@ fn prepare_request(instance: InstanceView<'_>, launch: LaunchRequest) -> Prepare
         image: options.image,
         image_pull_policy: options.image_pull_policy,
         node_selector: options.node_selector,
+        service_account: options.service_account,
+        image_pull_secrets: options.image_pull_secrets,
+        tolerations: options.tolerations,
+        annotations: options.annotations,
+        priority_class: options.priority_class,
         anti_affinity: order.anti_affinity,
         grace_ms: spec.stop_grace_ms,
     }

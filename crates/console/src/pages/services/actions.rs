@@ -384,7 +384,7 @@ async fn set_desired(context: Context, path: ServicePath, desired: v1::Desired) 
         namespace,
         name,
         desired: desired.into(),
-        session: None,
+        ..v1::WantServiceRequest::default()
     };
     let call = async {
         context

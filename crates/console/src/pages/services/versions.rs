@@ -56,7 +56,7 @@ const PUBLIC_FIELDS: [(&str, &str); 22] = [
     ),
     (
         "kubernetes.",
-        "image image_pull_policy storage storage_class node_selector.*",
+        "image image_pull_policy storage storage_class node_selector.* service_account tolerations priority_class",
     ),
     ("entities.", "passivate_after memory"),
     (

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use holdfast_client::{Client, Options};
+use holdfast_client::{Client, Options, ServiceName, v1};
 use tokio::process::{Child, Command};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::process;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time limit for deleting the Pods and claims.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(180);
 /// The client ports that are tried for the controller. They lie below those that agents assign.
 const BASE_PORTS: std::ops::Range<u16> = 17_000..19_000;
 
@@ -26,6 +28,10 @@ pub struct Cluster {
     controller: Child,
     /// The agent of each host, unless that is powered off.
     agents: Vec<Option<Child>>,
+    /// If set, the only host is this Kubernetes cluster.
+    kubeconfig: Option<PathBuf>,
+    /// The instances whose Pods are frozen, in place of a host that is powered off.
+    frozen: Vec<u64>,
 }
 
 /// Returns random hexadecimal digits.
@@ -73,7 +79,7 @@ fn spawn(directory: &Path, log: &str, arguments: &[&str]) -> io::Result<Child> {
 
 impl Cluster {
     /// Starts the controller and the agents. They are ready a moment later.
-    pub fn start(directory: &Path, hosts: usize) -> io::Result<Cluster> {
+    pub fn start(directory: &Path, hosts: usize, kubeconfig: Option<PathBuf>) -> io::Result<Cluster> {
         let is_free =
             |base: &u16| (0..3).all(|offset| TcpListener::bind(("127.0.0.1", base + offset)).is_ok());
         // Concurrent tests start at different ports.
@@ -99,13 +105,15 @@ impl Cluster {
             controller: spawn(directory, "controller", &arguments)?,
             agents: (0..hosts).map(|_| None).collect(),
             endpoint,
+            kubeconfig,
+            frozen: Vec::new(),
         };
-        cluster.power_on()?;
+        cluster.start_agents()?;
         Ok(cluster)
     }
 
     /// Starts the agents that are not running. Each has a loopback address of its own.
-    pub fn power_on(&mut self) -> io::Result<()> {
+    fn start_agents(&mut self) -> io::Result<()> {
         let network = std::process::id() % 250 + 1;
         for (index, agent) in self
             .agents
@@ -114,22 +122,75 @@ impl Cluster {
             .filter(|(_, agent)| agent.is_none())
         {
             let name = format!("host-{}", index + 1);
+            let driver = match &self.kubeconfig {
+                Some(path) => [
+                    "--kubernetes".to_owned(),
+                    format!("--kubeconfig={}", path.display()),
+                ],
+                None => [
+                    "--no-cgroups".to_owned(),
+                    format!("--address=127.77.{network}.{}", index + 1),
+                ],
+            };
             let arguments = [
                 "agent",
-                "--no-cgroups",
                 &format!("--endpoints={}", self.endpoint),
                 &format!("--name={name}"),
                 &format!("--label=zone={name}"),
                 &format!("--data-dir={}", self.directory.join(&name).display()),
-                &format!("--address=127.77.{network}.{}", index + 1),
+                &driver[0],
+                &driver[1],
             ];
             *agent = Some(spawn(&self.directory, &name, &arguments)?);
         }
         Ok(())
     }
 
+    /// Takes a member's host away, or every host. In Kubernetes, it freezes that member's Pod, or every Pod.
+    pub async fn power_off(&mut self, member: Option<&v1::MemberInfo>) -> Result<(), String> {
+        if self.kubeconfig.is_none() {
+            self.kill_hosts(member.map(|member| member.host_name.as_str()))
+                .await;
+            return Ok(());
+        }
+        let service = self.client.service(&ServiceName::new("default", "test")).await;
+        let all = service.map_err(|error| error.to_string())?.instances;
+        let chosen = member.and_then(|member| member.instance.as_ref());
+        self.frozen = chosen.map_or(all.iter().map(|instance| instance.id).collect(), |chosen| {
+            vec![chosen.id]
+        });
+        for id in &self.frozen {
+            self.signal_pod(*id, "STOP").await?;
+        }
+        Ok(())
+    }
+
+    /// Brings back what [`Cluster::power_off`] has taken, without its processes.
+    pub async fn power_on(&mut self) -> Result<(), String> {
+        for id in std::mem::take(&mut self.frozen) {
+            // The command ends with its Pod.
+            let _ = self.signal_pod(id, "KILL").await;
+        }
+        self.start_agents().map_err(|error| error.to_string())
+    }
+
+    async fn signal_pod(&self, instance: u64, signal: &str) -> Result<String, String> {
+        let script = format!("kill -{signal} -1");
+        self.run(&[
+            "instance",
+            "exec",
+            "test",
+            &instance.to_string(),
+            "--",
+            "sh",
+            "-c",
+            &script,
+        ])
+        .await
+    }
+
     /// Kills the agent of the named host, or those of all, with their instances.
-    pub async fn power_off(&mut self, host: Option<&str>) {
+    async fn kill_hosts(&mut self, host: Option<&str>) {
         for (index, agent) in self.agents.iter_mut().enumerate() {
             if host.is_none_or(|host| host == format!("host-{}", index + 1))
                 && let Some(mut agent) = agent.take()
@@ -168,9 +229,29 @@ impl Cluster {
             .join(" "))
     }
 
-    /// Ends all processes.
+    async fn delete_services(&mut self) -> Result<(), String> {
+        self.power_on().await?;
+        for service in self
+            .client
+            .services("")
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            self.run(&["service", "delete", &service.name, "--yes", "--wait"])
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Ends all processes, and deletes all Pods and claims.
     pub async fn stop(mut self) {
-        self.power_off(None).await;
+        if self.kubeconfig.is_some() {
+            let deleted = timeout(DELETION_TIMEOUT, self.delete_services()).await;
+            if let Err(error) = deleted.unwrap_or_else(|_| Err("timed out".to_owned())) {
+                eprintln!("warning: Pods or claims may be left in the Kubernetes namespace: {error}");
+            }
+        }
+        self.kill_hosts(None).await;
         if self
             .controller
             .id()

@@ -2,7 +2,7 @@
 //! that it breaks.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::{ServiceName, v1};
@@ -26,6 +26,7 @@ Examples:
 
 It starts a controller and agents on this machine, on loopback addresses, and needs the database's programs. Unless you
 are root, clear the recipe's `user`. Power loss kills processes, but keeps what they have written without syncing.
+With --kubeconfig, this machine must reach the Pods' addresses, and a member fails by being frozen.
 Exit status: 0 the recipe has kept every rule; 1 it has not.")]
 pub struct Args {
     /// A built-in recipe, or a directory such as ./my-recipe
@@ -33,6 +34,9 @@ pub struct Args {
     /// A line of TOML for the recipe's component; may be repeated
     #[arg(long = "set", value_name = "KEY = VALUE")]
     settings: Vec<String>,
+    /// Run the instances as Pods in the namespace of this kubeconfig's context; --set must give a `kubernetes.image`
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
     /// Time limit for each step
     #[arg(long, default_value = "3m", value_parser = crate::args::duration)]
     step_timeout: Duration,
@@ -95,10 +99,24 @@ async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Ou
     let size = |component: &v1::Component| {
         Some(component.spec.as_ref()?.scaling.as_ref()?.min * component.shards.max(1))
     };
-    let hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3) as usize;
+    let mut hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3) as usize;
+    let kubeconfig = args.kubeconfig.as_ref().map(|path| path.canonicalize());
+    let kubeconfig = kubeconfig.transpose().map_err(local_failure)?;
+    if kubeconfig.is_some() {
+        if spec::parts(&spec).any(|(_, part)| {
+            part.launch
+                .as_ref()
+                .is_some_and(|launch| launch.kubernetes.is_none())
+        }) {
+            return Err(
+                Failure::usage("Pods need an image").with_hint("add --set 'kubernetes.image=\"IMAGE\"'")
+            );
+        }
+        hosts = 1;
+    }
     let password = cluster::random_text(16).map_err(local_failure)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(local_failure)?;
-    let mut cluster = Cluster::start(directory, hosts).map_err(local_failure)?;
+    let mut cluster = Cluster::start(directory, hosts, kubeconfig).map_err(local_failure)?;
     let main = spec
         .components
         .iter()

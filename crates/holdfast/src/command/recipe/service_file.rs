@@ -72,8 +72,19 @@ impl ServiceFile {
                     .map_err(|error| format!("invalid TOML in the recipe's [test]: {error}"))?,
             );
         }
+        let mut others = short_bake();
+        if fields.contains_key("kubernetes") {
+            let shared = fields.clone().into_iter();
+            others.extend(
+                shared.filter(|(key, _)| ["kubernetes", "placement", "user"].contains(&key.as_str())),
+            );
+        }
         let mut components = toml::Table::from_iter([(self.component.clone(), fields.into())]);
-        components.extend(self.others.iter().map(|name| (name.clone(), short_bake().into())));
+        components.extend(
+            self.others
+                .iter()
+                .map(|name| (name.clone(), others.clone().into())),
+        );
         let service = toml::Table::from_iter([
             ("name".to_owned(), "test".into()),
             ("components".to_owned(), components.into()),

@@ -228,8 +228,8 @@ impl Run<'_> {
                     .await?,
             ),
             Step::PowerLoss => {
-                self.cluster.power_off(None).await;
-                self.cluster.power_on().map_err(|error| error.to_string())?;
+                self.cluster.power_off(None).await?;
+                self.cluster.power_on().await?;
             }
             Step::Reconfigure => self.apply(&Vec::from_iter(&self.test.change)).await?,
             Step::InvalidConfiguration => self.reject_invalid().await?,
@@ -287,7 +287,7 @@ impl Run<'_> {
 
     async fn fail_over(&mut self) -> Verdict {
         let old = self.writer.members(&self.service).await?.remove(0);
-        self.cluster.power_off(Some(&old.host_name)).await;
+        self.cluster.power_off(Some(&old)).await?;
         let replaced = async |run: &Run<'_>| {
             let primary = run.writer.members(&run.service).await?.remove(0);
             (primary.name != old.name)
@@ -295,7 +295,7 @@ impl Run<'_> {
                 .ok_or("no replica was promoted".to_owned())
         };
         self.until(replaced).await;
-        self.cluster.power_on().map_err(|error| error.to_string())
+        self.cluster.power_on().await
     }
 
     /// The sessions outlast the step's time limit, so a hook that waits for one fails the step.

@@ -38,6 +38,9 @@ pub struct Apply {
     /// Proceed even if the only copy of some data is left behind, or the hosts cannot satisfy an anti-affinity
     #[arg(long)]
     force: bool,
+    /// Apply although a Kubernetes resource manages the service, which then no longer does
+    #[arg(long)]
+    take_over: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -229,7 +232,8 @@ pub async fn run(session: Session, args: Apply) -> Result {
             version: args.if_version.unwrap_or(0),
             create_only: args.create,
             dry_run: true,
-            session: None,
+            take_over: args.take_over,
+            ..Default::default()
         };
         plans.push((dry_run(session, &request).await?, request));
     }

@@ -117,6 +117,7 @@ pub enum Action {
     Resume,
     Delete {
         yes: bool,
+        take_over: bool,
     },
     Scale(Instances),
     Promote,
@@ -127,7 +128,7 @@ pub enum Action {
 
 /// Submits the change and, with `--wait`, waits for it.
 pub async fn run(session: &Session, service: &ServiceName, action: Action, wait: Wait) -> Result {
-    if let Action::Delete { yes: false } = action {
+    if let Action::Delete { yes: false, .. } = action {
         let view = find(session, service).await?;
         let instances = count(view.instances.len(), "instance");
         let entities = match application_of(session, &view).await {
@@ -147,6 +148,7 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
         match action {
             Action::Pause => cluster.set_service_state(service, v1::Desired::Paused).await,
             Action::Resume => cluster.set_service_state(service, v1::Desired::Running).await,
+            Action::Delete { take_over: true, .. } => cluster.delete_managed_service(service, None).await,
             Action::Delete { .. } => cluster.set_service_state(service, v1::Desired::Deleted).await,
             Action::Scale(Instances(instances)) => cluster.scale_service(service, instances).await,
             Action::Rollback(version) => cluster.rollback_service(service, version).await,

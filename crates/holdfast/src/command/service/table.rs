@@ -178,6 +178,22 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
     if status.serving != 0 {
         rows.push(vec![cell("serving"), cell(format!("version {}", status.serving))]);
     }
+    if let Some(resource) = service
+        .managed_by
+        .as_ref()
+        .filter(|resource| !resource.taken_over)
+    {
+        let v1::ManagingResource {
+            cluster,
+            namespace,
+            name,
+            ..
+        } = resource;
+        rows.push(vec![
+            cell("resource"),
+            cell(format!("HoldfastService {namespace}/{name} in site {cluster}")),
+        ]);
+    }
     if let Some(owner) = &service.owner {
         rows.push(vec![
             cell("managed by"),

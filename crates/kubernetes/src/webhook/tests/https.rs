@@ -68,7 +68,11 @@ impl Fixture {
             monitor: Monitor::default(),
             stop: CancellationToken::new(),
         };
-        let server = Server::new(config, fixture.fake.clone(), fixture.monitor.clone()).unwrap();
+        let reviewer = Arc::new(crate::webhook::reviewer::Disruptions {
+            backend: fixture.fake.clone(),
+            agent_users: Vec::new(),
+        });
+        let server = Server::new(config, reviewer, fixture.monitor.clone()).unwrap();
         let testing = async {
             test(&fixture).await;
             fixture.stop.cancel();

@@ -1,4 +1,4 @@
-//! Changes to the claims of host names and listen addresses.
+//! Changes to what services may use: their claims of host names and listen addresses, and their namespace's allowances.
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
@@ -6,9 +6,9 @@ use types::limits;
 
 use super::super::{CommandError, refusal};
 use super::Edit;
-use crate::outcome::{CommandResult, Empty, RefusalKind};
+use crate::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::key::Kind;
-use crate::record::meta::{self as records, AllowHostNames, ClaimRoutes, Namespace};
+use crate::record::meta::{self as records, AllowHostNames, ClaimRoutes, Namespace, SetAllowances};
 
 impl Edit<'_, '_> {
     pub(super) fn claim_routes(&mut self, request: &ClaimRoutes) -> Result<CommandResult, CommandError> {
@@ -40,11 +40,7 @@ impl Edit<'_, '_> {
         }
         let name = &request.namespace;
         let all = records::namespaces(&self.context.overlay)?;
-        let stored = all
-            .iter()
-            .find(|stored| stored.name == *name && records::service_of(name).is_none());
-        let missing = || refusal(RefusalKind::NotFound, format!("namespace {name} does not exist"));
-        let stored = stored.ok_or_else(missing)?;
+        let stored = find_namespace(&all, name)?;
         let namespace = Namespace {
             allowed_host_names: request.patterns.clone(),
             ..stored.clone()
@@ -62,6 +58,30 @@ impl Edit<'_, '_> {
         Ok(CommandResult::Empty(Empty {}))
     }
 
+    pub(super) fn set_allowances(&mut self, request: &SetAllowances) -> Result<CommandResult, CommandError> {
+        let is_valid = |pattern: &String| {
+            (1..=limits::SERVICE_TEXT_BYTES).contains(&pattern.len())
+                && !pattern.strip_suffix('*').unwrap_or(pattern).contains('*')
+                && pattern.chars().all(|c| c.is_ascii_graphic())
+        };
+        let mut lists = request.allowances.lists().into_iter();
+        if lists.any(|list| list.len() > limits::ALLOWANCES || !list.iter().all(is_valid)) {
+            let text = format!(
+                "expected at most {} patterns of each kind, each a name, or a prefix followed by `*`",
+                limits::ALLOWANCES
+            );
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
+        let all = records::namespaces(&self.context.overlay)?;
+        let stored = find_namespace(&all, &request.namespace)?;
+        let namespace = Namespace {
+            allowances: Some(request.allowances.clone()),
+            ..stored.clone()
+        };
+        self.replace_namespace(stored, &namespace)?;
+        Ok(CommandResult::Empty(Empty {}))
+    }
+
     fn replace_namespace(&mut self, stored: &Namespace, next: &Namespace) -> Result<(), CommandError> {
         if next != stored {
             self.put(Kind::NamespaceEntry, u64::from(next.id), next)?;
@@ -69,4 +89,12 @@ impl Edit<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Finds a namespace, but not a service's key space.
+fn find_namespace<'a>(all: &'a [Namespace], name: &str) -> Result<&'a Namespace, Refusal> {
+    let found = all
+        .iter()
+        .find(|stored| stored.name == name && records::service_of(name).is_none());
+    found.ok_or_else(|| refusal(RefusalKind::NotFound, format!("namespace {name} does not exist")))
 }
