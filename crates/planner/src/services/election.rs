@@ -161,7 +161,7 @@ pub(super) fn is_primary_gone(context: &Context<'_>, draft: &Draft<'_>) -> bool 
         let host = context.input.hosts.get(&primary.host);
         primary.incarnation != replication.incarnation
             || members::has_stopped(context, primary)
-            || host.is_none_or(|host| host.unreachable || host.silent_ms >= limit_ms)
+            || host.is_none_or(|host| host.has_been_silent_for(limit_ms))
     })
 }
 

@@ -167,6 +167,17 @@ fn primary_cut_off_from_the_controllers_gets_no_more_acknowledgements() {
 }
 
 #[test]
+fn host_that_is_silent_for_less_than_failover_after_keeps_its_primary() {
+    let mut component = database(3, 1, &[]);
+    component.spec.roles.as_mut().unwrap().failover_after_ms = 20_000;
+    let mut world = World::running(&[component]);
+    let [old, _, _] = world.members();
+    world.power_off(world.instance(old).host, Loss::Nothing);
+    let waited_ms = world.until(|world| world.group().replication.phase() != RolePhase::Serving);
+    assert!((20_000..25_000).contains(&waited_ms), "{waited_ms}");
+}
+
+#[test]
 fn failover_waits_for_a_replica_that_can_still_acknowledge() {
     let (mut world, [old, ahead, _]) = with_laggard();
     world.programs.is_firewalled = true;

@@ -38,8 +38,7 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     let host = context.input.hosts.get(&instance.host);
     let role = live(context, draft, instance.id).and_then(|report| report.role.as_ref());
     let is_stale = role.is_some_and(|role| role.stale);
-    let is_silent =
-        is_stale || host.is_none_or(|host| host.unreachable || host.silent_ms >= roles.failover_after_ms);
+    let is_silent = is_stale || host.is_none_or(|host| host.has_been_silent_for(roles.failover_after_ms));
     let is_overdue = is_silent || host.is_some_and(|host| host.silent_ms > 0);
     // An agent that is being upgraded leaves its instances running, as the replicas can testify.
     let is_agent_restart =
@@ -226,7 +225,7 @@ fn doubts(context: &Context<'_>, draft: &Draft<'_>) -> String {
         let cause = if role.data_version != 0 && role.data_version < draft.group.data_version {
             "has the data from before the upgrade"
         } else if role.broken {
-            "cannot apply what it has received"
+            "has not applied what it has received"
         } else if member.trusted == 0 {
             "has not caught up since it started, so it may have lost writes that it had acknowledged"
         } else {

@@ -44,6 +44,7 @@ fn has_exited(context: &Context<'_>, instance: &Instance) -> bool {
 
 /// Ends the trust in members that have restarted, or whose position has fallen behind one that they had reached.
 pub(super) fn expire_trust(context: &Context<'_>, draft: &mut Draft<'_>) {
+    let is_serving = draft.group.replication.phase() == RolePhase::Serving;
     let mut members = std::mem::take(&mut draft.group.replication.members);
     for member in &mut members {
         let instance = draft.instances.get(&member.instance);
@@ -70,8 +71,11 @@ pub(super) fn expire_trust(context: &Context<'_>, draft: &mut Draft<'_>) {
                 member.target = None;
             }
         }
-        // It still shows what it may have acknowledged, but it cannot be promoted.
-        if member.in_sync && probed(context, draft, member.instance).is_some_and(|role| role.broken) {
+        // It still shows what it may have acknowledged, but it cannot be promoted. In a failover, it may yet finish applying.
+        if member.in_sync
+            && is_serving
+            && probed(context, draft, member.instance).is_some_and(|role| role.broken)
+        {
             member.in_sync = false;
             if !member.leaving {
                 member.round = 0;
