@@ -15,6 +15,7 @@ import signal
 import subprocess
 import termios
 import threading
+import time
 import unittest
 
 import hosts
@@ -262,6 +263,16 @@ class Promises:
             "it is refused",
             lambda: "--no-exec" in self.network.run("instance", "exec", "left", "--", "true").stderr,
         )
+
+    def test_exec_whose_output_is_abandoned_blocks_no_other(self):
+        self.apply("flood", script(IDLE))
+        command = self.command("instance", "exec", "flood", "--", "sh", "-c", "echo $$; exec cat /dev/zero")
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as child:
+            look = f"grep -s State /proc/{int(child.stdout.readline())}/status; true"
+            # Every buffer on the way fills up.
+            time.sleep(3)
+            child.kill()
+        until("the command has ended", lambda: "sleeping" not in self.run_in("flood", look))
 
     def test_exec_does_not_end_the_input_of_a_user_who_has_left(self):
         self.apply("cut", script(IDLE))

@@ -119,6 +119,31 @@ class ContainersTest(ServiceTest):
         self.apply("private", update + 'container.registry_secret = "config"')
         self.assertEqual(self.run_in("private", "echo $RELEASE"), "2\n")
 
+    def test_new_registry_credentials_restart_nothing(self):
+        self.network.set_secret("rotated", REGISTRY_LOGIN)
+        self.apply(
+            "rotated", self.publish("rotated:1") + IDLE + FAST + 'container.registry_secret = "rotated"'
+        )
+        before = self.await_ready("rotated")
+        self.network.set_secret("rotated", docker_config())
+        self.await_ready("rotated", id=before["id"], incarnation=before["incarnation"], version=2)
+        self.assertEqual(self.run_in("rotated", "echo $((6 * 7))"), "42\n")
+
+    def test_what_the_engine_would_reject_stops_no_container(self):
+        text = f'image = "shell"\n{IDLE}{FAST}volume = {{}}\n'
+        self.apply("checked", text)
+        before = self.await_ready("checked")
+        mount = f'{{ host = "{self.allowed}", path = "%s" }}'
+        for change, error in [
+            ('user = "nobody-here"', "no user nobody-here"),
+            ('limits.memory = "1MiB"', "Minimum memory limit"),
+            ('container.entrypoint = ["/missing"]', "no program /missing"),
+            (f'settings.data = "/data"\ncontainer.mounts = [{mount % "/data"}]', "Duplicate mount point"),
+            (f"container.mounts = [{mount % '/bin/sh'}]", "not a directory"),
+        ]:
+            self.assertIn(error, self.attempt("checked", text + change, "--wait").stderr)
+            self.await_ready("checked", id=before["id"], incarnation=before["incarnation"])
+
     def test_all_hosts_run_the_digest_that_a_tag_had(self):
         def releases() -> set[str]:
             containers = [it for host in self.hosts for it in host.containers("moving")]
