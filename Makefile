@@ -80,6 +80,7 @@ dist: build ## build a tarball and a Debian package in $(CARGO_TARGET_DIR)/packa
 
 reference: dev ## regenerate docs/reference from the code
 	scripts/reference/pages.py $(DEV)/holdfast
+	HOLDFAST_UPDATE_SCHEMA=1 $(MAKE) unit CRATE=spec FILTER=schema
 
 screenshots: test-binary ## take the console's screenshots in docs/images
 	@scripts/install-deps.sh console
@@ -226,10 +227,13 @@ test-recipes: test-binary ## run the built-in and the released recipes with real
 	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast \
 	PYTHONPATH=tests/compat:tests/integration:tests/integration/recipes python3 -m unittest $(call unittest_modules,tests/integration/recipes)
 
-test-kubernetes: deps ## run the driver, the webhook and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
+test-kubernetes: deps-test ## run the driver, the agents, the operator and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
 	$(TEST_BUILD) --bin holdfast --bin kubernetes-conformance
 	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
+
+bench-kubernetes: ## count the API requests of an idle agent and operator with 5 and with 500 Pods; needs root
+	$(MAKE) test-kubernetes FILTER=idle_requests
 
 test-drivers: test-binary ## run the manual's promises on processes, containers and Pods, and examples/shop on three hosts: [FILTER=module]; needs root
 	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes docker

@@ -120,6 +120,8 @@ need_docker() {
 need_kubernetes() {
     need_redis
     need_postgres
+    need mariadbd mariadb-server
+    need lua5.1 lua5.1
     need busybox busybox
     need containerd containerd
     need runc runc

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: holdfast
-description: Holdfast's controllers, its agent for Kubernetes, and its admission webhook
+description: Holdfast's controllers, and its agents, admission webhook and operator for Kubernetes
 type: application
 version: 0.1.0
 appVersion: 0.1.0

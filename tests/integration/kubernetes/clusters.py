@@ -13,6 +13,7 @@ There is no kube-proxy. Headless Services work, and the API server calls a webho
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -38,7 +39,7 @@ PROGRAMS = [
 CONTROLLERS = """
     deployment replicaset statefulset endpointslice disruption garbagecollector namespace nodelifecycle podgc
     persistentvolume-binder pv-protection pvc-protection root-ca-cert-publisher serviceaccount
-    clusterrole-aggregation
+    clusterrole-aggregation job
 """
 
 
@@ -59,8 +60,8 @@ def write_json(path: Path, value: object) -> Path:
 class Machine:
     """What the clusters share: the network, the image, the CA, etcd and DNS."""
 
-    def __init__(self, sizes: dict[str, int], has_postgres: bool = False) -> None:
-        """Starts a cluster of each name and number of nodes."""
+    def __init__(self, sizes: dict[str, int], databases: Sequence[str] = ()) -> None:
+        """Starts a cluster of each name and number of nodes. The image has Redis and these `databases`."""
         self.dir = Path(os.environ["HOLDFAST_TEST_ISOLATED"])
         create_router()
         holdfast = os.environ.get("HOLDFAST_BIN")
@@ -68,7 +69,7 @@ class Machine:
         self.sandbox = Sandbox(Path(holdfast or "holdfast"), self.dir)
         self.sandbox.environment.update(os.environ)
         self.sandbox.launch("etcd", "etcd", "--data-dir", self.dir / "etcd", "--unsafe-no-fsync")
-        self.image = image.build(self.dir / "image", Path(holdfast) if holdfast else None, has_postgres)
+        self.image = image.build(self.dir / "image", Path(holdfast) if holdfast else None, databases)
         (self.dir / "cni").mkdir()
         for plugin in CNI_PLUGINS:
             (self.dir / "cni" / plugin).symlink_to(shutil.which(plugin) or plugin)
@@ -120,8 +121,16 @@ class Cluster:
         self.dir, self.domain, self.address = machine.dir / name, f"{name}.test", f"10.{number}.0.1"
         self.kubeconfig = self.write_kubeconfig(self.dir / "kubeconfig", "admin")
         self.nodes: dict[str, Process] = {}
+        self.volumes = itertools.count()
         output("ip", "address", "add", f"{self.address}/32", "dev", "router")
-        users = ["admin", "stranger", "system:kube-controller-manager", "system:kube-scheduler"]
+        users = [
+            "admin",
+            "stranger",
+            "agent",
+            "operator",
+            "system:kube-controller-manager",
+            "system:kube-scheduler",
+        ]
         tokens = [f"{user},{user},{user},system:masters\n" for user in users]
         for node in (f"system:node:{name}-{index}" for index in range(1, 10)):
             tokens.append(f"{node},{node},{node},system:nodes\n")
@@ -147,6 +156,8 @@ class Cluster:
             f"--service-account-key-file={certificate}",
             f"--service-account-signing-key-file={key}",
             f"--admission-control-config-file={self.write_admission_config()}",
+            f"--audit-policy-file={self.write_audit_policy()}",
+            f"--audit-log-path={self.dir}/audit.log",
             "--enable-aggregator-routing",
             "--kubelet-preferred-address-types=InternalIP",
         )
@@ -162,6 +173,20 @@ class Cluster:
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
         }
         return write_json(path, config)
+
+    def write_audit_policy(self) -> Path:
+        rules = [
+            {"level": "None", "resources": [{"group": "", "resources": ["pods/exec", "pods/log"]}]},
+            {"level": "None", "verbs": ["watch"]},
+            {"level": "Metadata", "users": ["agent", "operator"]},
+        ]
+        policy = {
+            "apiVersion": "audit.k8s.io/v1",
+            "kind": "Policy",
+            "omitStages": ["RequestReceived"],
+            "rules": rules,
+        }
+        return write_json(self.dir / "audit.json", policy)
 
     def write_admission_config(self) -> Path:
         """Makes the API server present the certificate `NAME-api-client` to webhooks."""
@@ -209,7 +234,7 @@ class Cluster:
         write_json(directory / "cni/pods.conf", network)
         # An overlay cannot be stacked on another, as in a container.
         is_stacked = "overlay" in output("stat", "--file-system", "--format=%T", directory)
-        snapshotter = "native" if is_stacked else "overlayfs"
+        self.snapshotter = snapshotter = "native" if is_stacked else "overlayfs"
         (directory / "containerd.toml").write_text(f"""
             version = 2
             root = "{directory}/containerd"
@@ -227,7 +252,13 @@ class Cluster:
             *["nsenter", f"--net=/run/netns/{name}", "unshare", "--pid", "--kill-child", "--mount-proc"],
             *[Path(__file__).with_name("node.sh"), directory, name, address, self.machine.image, snapshotter],
         )
-        self.create([local_volume(name, directory / f"volume-{n}") for n in range(VOLUMES_PER_NODE)])
+        self.add_volumes(name, VOLUMES_PER_NODE)
+
+    def add_volumes(self, node: str, count: int) -> None:
+        """A volume is used only once."""
+        self.create(
+            [local_volume(node, self.dir / node / f"volume-{next(self.volumes)}") for _ in range(count)]
+        )
 
     def kubelet_config(self, node: str) -> dict[str, Any]:
         """Also creates the node's cgroup, which run.py removes."""
@@ -266,6 +297,45 @@ class Cluster:
 
     def wait_rollout(self, *arguments: object) -> None:
         self.kubectl("rollout", "status", f"--timeout={DEADLINE}s", *arguments)
+
+    def wait_chart(self) -> None:
+        """Waits until all of the chart's Pods are ready and up to date."""
+        own = "--namespace=holdfast"
+
+        def is_updated() -> bool:
+            sets = self.get(own, "statefulsets")["items"]
+            return all(
+                it["status"].get("observedGeneration") == it["metadata"]["generation"]
+                and it["status"].get("readyReplicas")
+                == it["status"].get("updatedReplicas")
+                == it["spec"]["replicas"]
+                for it in sets
+            )
+
+        until("the controllers are up to date", is_updated, 2 * DEADLINE)
+        for deployment in self.kubectl(own, "get", "deployments", "--output=name").split():
+            self.wait_rollout(own, deployment)
+
+    def import_image(self, node: str, archive: Path) -> None:
+        inside = ["nsenter", "--mount", f"--target={self.kubelet_pid(node)}"]
+        output(
+            *inside,
+            "ctr",
+            "--namespace=k8s.io",
+            "images",
+            "import",
+            f"--snapshotter={self.snapshotter}",
+            archive,
+        )
+
+    def set_link(self, node: str, state: str) -> None:
+        """With `down`, cuts a node and its Pods off."""
+        output("ip", "link", "set", node, state)
+
+    def count_requests(self, user: str) -> int:
+        """Returns the number of a user's requests so far, except for `exec`, logs and watches."""
+        events = map(json.loads, (self.dir / "audit.log").read_text().split("\n")[:-1])
+        return sum(event["user"]["username"] == user for event in events)
 
     def kubelet_pid(self, node: str) -> int:
         return int(output("pgrep", "--full", f"^kubelet .*--hostname-override {node} "))

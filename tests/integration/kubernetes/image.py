@@ -21,6 +21,9 @@ SHELL_TOOLS = """
 POSTGRES_TOOLS = (
     "basename cksum cmp df dirname du find gzip ln nproc od printenv readlink setsid truncate xargs"
 )
+MARIADB_PROGRAMS = (
+    "mariadb mariadb-admin mariadb-binlog mariadb-check mariadb-dump mariadb-install-db mariadb-upgrade"
+)
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"
 PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli"]
@@ -60,14 +63,32 @@ def copy_postgres(root: Path) -> Path:
     return programs
 
 
-def build(directory: Path, holdfast: Path | None, has_postgres: bool = False) -> Path:
+def copy_mariadb(root: Path) -> None:
+    """Adds Debian's MariaDB. Its user has the ID that it has in the stock image."""
+    clients = sorted(Path("/usr/bin").glob("mariadb*"))
+    programs = [path for path in clients if path.name in MARIADB_PROGRAMS.split()]
+    tools = [*SHELL_TOOLS.split(), *POSTGRES_TOOLS.split(), "expr", "hostname", "uname", "chown", "getconf"]
+    copy_files(root, tools, [Path("/usr/share/mysql"), Path("/usr/lib/mysql")])
+    for path in [*programs, Path("/usr/bin/my_print_defaults"), Path("/usr/sbin/mariadbd")]:
+        copy_files(root, [path])
+        (root / path.parent.relative_to("/")).mkdir(parents=True, exist_ok=True)
+        (root / path.relative_to("/")).symlink_to(f"/bin/{path.name}")
+    with (root / "etc/passwd").open("a") as passwd:
+        passwd.write("mysql:x:999:999::/tmp:/bin/sh\n")
+
+
+def build(directory: Path, holdfast: Path | None, databases: Sequence[str] = (), name: str = IMAGE) -> Path:
     """Returns an archive in the format of `docker save`. The image also serves as the Pods' sandbox."""
     root = directory / "root"
     copy_files(root, PROGRAMS)
-    if has_postgres:
+    if "postgres" in databases:
         copy_postgres(root)
+    if "mariadb" in databases:
+        copy_mariadb(root)
     shutil.copy(Path(__file__).resolve().parents[3] / "docker/bootstrap.sh", root / "bin")
     if holdfast:
+        (root / "etc/ssl/certs").mkdir(parents=True)
+        shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/certs")
         copy_files(root, [holdfast])
         (root / "bin" / holdfast.name).rename(root / "bin/holdfast")
         if shutil.which("strip"):
@@ -75,19 +96,20 @@ def build(directory: Path, holdfast: Path | None, has_postgres: bool = False) ->
 
     layer = directory / "layer.tar"
     subprocess.run(["tar", "--create", "--file", layer, "--directory", root, "."], check=True)
+    volumes = {"/var/lib/postgresql/data": {}} if "postgres" in databases else {}
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
         "os": "linux",
-        "config": {"Env": ["PATH=/bin"], "Cmd": ["bash", "-c", SANDBOX]},
+        "config": {"Env": ["PATH=/bin"], "Cmd": ["bash", "-c", SANDBOX], "Volumes": volumes},
         "rootfs": {
             "type": "layers",
             "diff_ids": [f"sha256:{hashlib.sha256(layer.read_bytes()).hexdigest()}"],
         },
     }
-    manifest = [{"Config": "config.json", "RepoTags": [IMAGE], "Layers": [layer.name]}]
+    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": [layer.name]}]
     (directory / "config.json").write_text(json.dumps(config))
     (directory / "manifest.json").write_text(json.dumps(manifest))
     with tarfile.open(directory / "image.tar", "w") as archive:
-        for name in ["manifest.json", "config.json", layer.name]:
-            archive.add(directory / name, name)
+        for member in ["manifest.json", "config.json", layer.name]:
+            archive.add(directory / member, member)
     return directory / "image.tar"

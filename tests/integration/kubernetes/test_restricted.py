@@ -18,7 +18,7 @@ SLEEPER = 'command = "exec sleep 1000"\nuser = "1000"\nupdate.bake = "1s"\nvolum
 class RestrictedTest(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Machine({"east": 2}, has_postgres=True).clusters["east"]
+        cls.cluster = Machine({"east": 2}, databases=["postgres"]).clusters["east"]
         cls.cluster.kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
         cls.sandbox = PatientSandbox(directory=cls.cluster.machine.dir / "holdfast")
         cls.sandbox.dir.mkdir()
@@ -58,8 +58,8 @@ class RestrictedTest(unittest.TestCase):
         self.query("db", "CREATE TABLE notes AS SELECT 1 AS n")
         self.sandbox.output("service", "switchover", "db")
         self.query("db", "INSERT INTO notes VALUES (2)")
-        (segment,) = self.query("db", "SELECT pg_walfile_name(pg_switch_wal())")
-        until("it is archived", lambda: list((self.sandbox.dir / "repository").rglob(f"*{segment}*")))
+        # The last commit is in a segment that only the stop closes.
+        self.sandbox.output("service", "delete", "db", "--yes", "--wait")
         self.addCleanup(self.sandbox.run, "service", "delete", "copy", "--yes", "--wait")
         restore = ["restore", "db", "--time", "latest", "--name", "copy", "--no-listeners", "--wait"]
         self.sandbox.output("service", "backup", *restore)

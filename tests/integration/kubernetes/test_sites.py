@@ -15,16 +15,14 @@ from typing import Any
 
 import image
 from clusters import ROUTER, Cluster, Machine, assert_stays
-from deployment import PatientSandbox, Service, await_writes, edit, lost_writes, read_recipe
+from deployment import Service, await_writes, edit, lost_writes, read_recipe
 from harness import output, run, until
+from installed import CHART, CONTROLLERS, INSTANCES, OWN, RemoteSandbox
 from store import request
 
 from clients import PASSWORD, Load, Redis
 
-CHART = Path(__file__).resolve().parents[3] / "deploy/helm/holdfast"
-CONTROLLERS = "holdfast-controller.holdfast.svc.east.test"
-ENDPOINTS = [f"holdfast-controller-{index}.{CONTROLLERS}:2379" for index in range(3)]
-OWN, INSTANCES = "--namespace=holdfast", "--namespace=holdfast-instances"
+ENDPOINTS = RemoteSandbox.endpoints.split(",")
 SITES, SHARDS = ["east", "west", "plain"], [0, 1]
 # Instances have no Kubernetes controller, and have scratch directories.
 DRAIN = ["--force", "--delete-emptydir-data"]
@@ -41,10 +39,6 @@ COMPONENT = f"""
 placement = {{ anti_affinity = "host", spread = ["site"] }}
 kubernetes = {{ image = "{image.IMAGE}", node_selector = {{ pool = "instances" }} }}
 """
-
-
-class RemoteSandbox(PatientSandbox):
-    endpoints = ",".join(ENDPOINTS)
 
 
 class Installation:
@@ -108,6 +102,8 @@ class Installation:
             "image": {"repository": image.REPOSITORY, "tag": image.TAG},
             "clusterDomain": cluster.domain,
             "agent": {**placed, "site": cluster.name},
+            "maintainer": placed,
+            "operator": placed,
             "webhook": {
                 **placed,
                 "clientCASecret": "holdfast-api-server-ca",
@@ -121,13 +117,12 @@ class Installation:
             },
         }
         if cluster is self.west:
-            values.update(controller={"enabled": False}, endpoints=ENDPOINTS)
+            values.update(controller={"enabled": False}, operator={"enabled": False}, endpoints=ENDPOINTS)
         return self.dir / self.sandbox.write(f"{cluster.name}.json", json.dumps(values))
 
     def wait_healthy(self) -> None:
         for cluster in [self.east, self.west]:
-            for workload in cluster.kubectl(OWN, "get", "statefulsets,deployments", "--output=name").split():
-                cluster.wait_rollout(OWN, workload)
+            cluster.wait_chart()
         self.sandbox.wait_replicated(3)
         until("the controllers are healthy", lambda: self.sandbox.output("status", "--check"))
 
@@ -265,14 +260,14 @@ class SitesTest(unittest.TestCase):
         template = ["helm", "template", "other", CHART, OWN, "--set=agent.site=a,webhook.caBundle=x"]
         restricted = "--set=webhook.allowedCIDRs={10.0.0.1/32}"
         for settings, error in [
-            ([], "anyone who can call the webhook"),
+            (["--set=controller.enabled=false,endpoints={a:1},operator.namespaces={a}"], "member cluster"),
             ([restricted, "--set=agent.site="], "set agent.site"),
             ([restricted, "--set=controller.enabled=false"], "set endpoints"),
             ([restricted, "--set=agent.namespace=holdfast"], "must differ"),
         ]:
             self.assertIn(error, run(*template, *settings).stderr)
         manifests = output(*template, restricted, "--set=controller.externalServiceType=LoadBalancer")
-        created = self.east.kubectl("create", "--dry-run=server", "--filename=-", stdin=manifests)
+        created = self.east.kubectl("apply", "--dry-run=server", "--filename=-", stdin=manifests)
         self.assertIn("networkpolicy.networking.k8s.io/other-webhook", created)
         self.assertIn("service/other-controller-2", created)
         print("not exercised: NetworkPolicy and load balancers, which these clusters lack", flush=True)
@@ -287,7 +282,9 @@ class SitesTest(unittest.TestCase):
             user = f"--as=system:serviceaccount:holdfast:holdfast-{part}"
             self.assertEqual(self.east.attempt("auth", "can-i", user, *action).stdout.strip(), "no", action)
         workloads = self.west.kubectl(OWN, "get", "statefulsets,deployments", "--output=name").split()
-        self.assertEqual(workloads, ["statefulset.apps/holdfast-agent", "deployment.apps/holdfast-webhook"])
+        self.assertEqual(
+            workloads, [f"deployment.apps/holdfast-{part}" for part in ["agent", "maintainer", "webhook"]]
+        )
 
     def test_webhook_serves_only_the_api_server(self) -> None:
         pods = self.west.get(OWN, "pods", "--selector=app.kubernetes.io/component=webhook")["items"]
@@ -365,22 +362,25 @@ class SitesTest(unittest.TestCase):
     def test_drain_of_the_agents_node_switches_over_first(self) -> None:
         self.move_primary("west")
         self.pod(self.west, "primary")
-        # The cluster has one node, so the agent cannot return. The webhook would have a replica elsewhere.
+        # The cluster has one node, so an evicted agent cannot return.
         selector = "--pod-selector=app.kubernetes.io/component!=webhook"
         result = self.decided(self.west, "drain", "west-1", *DRAIN, selector, "--timeout=4s")
         self.assertIn("rule primary", result.stderr)
-        until(
-            "the agent has stopped",
-            lambda: self.west.get(OWN, "pod", "holdfast-agent-0")["status"]["phase"] == "Pending",
-        )
+        pending = [
+            OWN,
+            "pods",
+            "--selector=app.kubernetes.io/component=agent",
+            "--field-selector=status.phase=Pending",
+        ]
+        until("an agent has stopped", lambda: self.west.get(*pending)["items"])
         for shard in SHARDS:
-            self.assertNotEqual(self.service.primary(shard).host, "west")
+            until("the primary has left", lambda shard=shard: self.service.primary(shard).host != "west")
             await_writes(self.loads[shard])
 
     def test_cut_off_cluster_keeps_its_instances(self) -> None:
         self.move_primary("west")
         old, pods, starts = self.service.primary(), self.pods(self.west), self.starts(*SITES)
-        self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=0")
+        self.west.kubectl(OWN, "scale", "deployment/holdfast-agent", "--replicas=0")
         try:
             self.await_status("site west is cut off")
             await_writes(self.loads[0])
@@ -388,7 +388,7 @@ class SitesTest(unittest.TestCase):
             self.assertEqual(self.service.group()["primary"], old.id)
             self.assertEqual(self.starts(*SITES), starts)
         finally:
-            self.west.kubectl(OWN, "scale", "statefulset/holdfast-agent", "--replicas=1")
+            self.west.kubectl(OWN, "scale", "deployment/holdfast-agent", "--replicas=2")
         self.settle()
         self.assertEqual((self.pods(self.west), self.starts(*SITES)), (pods, starts))
 
@@ -426,8 +426,8 @@ class SitesTest(unittest.TestCase):
         self.uncordon()
 
         # Holdfast's own Pods are exempt, and so is its work on instances.
-        west.kubectl(OWN, "delete", "pod", "holdfast-agent-0")
-        west.wait_rollout(OWN, "statefulset/holdfast-agent")
+        west.kubectl(OWN, "delete", "pods", "--selector=app.kubernetes.io/component=agent")
+        west.wait_rollout(OWN, "deployment/holdfast-agent")
         self.service.command("restart")
         until("the Pod is replaced", lambda: pod not in self.pods(west))
         self.move_primary("plain")

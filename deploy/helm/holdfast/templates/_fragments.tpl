@@ -1,4 +1,12 @@
-{{/* Templates that take a list expect the root context, then controller, agent or webhook. */}}
+{{/* Templates that take a list expect the root context, then the name of a part, such as agent. */}}
+
+{{/* Adds the parts that the values of an earlier chart lack after `helm upgrade --reuse-values`. */}}
+{{- define "holdfast.defaults" -}}
+{{- $defaults := dict "operator" (dict "enabled" false) "maintainer" (dict "generateCertificates" true "lifetimeSeconds" 31536000) }}
+{{- range $part, $values := $defaults }}
+{{- if not (hasKey $.Values $part) }}{{ $_ := set $.Values $part $values }}{{ end }}
+{{- end }}
+{{- end }}
 
 {{- define "holdfast.selector" -}}
 app.kubernetes.io/name: holdfast
@@ -57,14 +65,16 @@ spec:
   {{- end }}
 {{- end }}
 
-{{/* Prefers different nodes for the Pods of a part. */}}
+{{/* Prefers different zones and nodes for the Pods of a part. */}}
 {{- define "holdfast.spread" -}}
 preferredDuringSchedulingIgnoredDuringExecution:
+  {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
   - weight: 100
     podAffinityTerm:
-      topologyKey: kubernetes.io/hostname
+      topologyKey: {{ . }}
       labelSelector:
-        matchLabels: {{- include "holdfast.selector" . | nindent 10 }}
+        matchLabels: {{- include "holdfast.selector" $ | nindent 10 }}
+  {{- end }}
 {{- end }}
 
 {{- define "holdfast.disruptionBudget" -}}
@@ -89,17 +99,67 @@ spec:
 {{- end }}
 {{- end }}
 
-{{/* The variables with which the agent and the webhook reach the controllers. */}}
-{{- define "holdfast.clientEnv" -}}
+{{/* The variables with which a part finds the controllers. */}}
+{{- define "holdfast.endpointsEnv" -}}
 {{- if not (or .Values.endpoints .Values.controller.enabled) }}
 {{- fail "set endpoints to the controllers' addresses, because controller.enabled is false" }}
 {{- end -}}
 - name: HOLDFAST_ENDPOINTS
   value: {{ join "," .Values.endpoints | default (include "holdfast.controllers" (list . 2379)) | quote }}
 - { name: HOLDFAST_CACERT, value: /etc/holdfast/tls/ca.crt }
+- { name: HOLDFAST_LOG_LEVEL, value: {{ quote .Values.logLevel }} }
+{{- end }}
+
+{{/* Those, and its certificate. */}}
+{{- define "holdfast.clientEnv" -}}
+{{ include "holdfast.endpointsEnv" . }}
 - { name: HOLDFAST_CERT, value: /etc/holdfast/tls/tls.crt }
 - { name: HOLDFAST_KEY, value: /etc/holdfast/tls/tls.key }
-- { name: HOLDFAST_LOG_LEVEL, value: {{ quote .Values.logLevel }} }
+{{- end }}
+
+{{- define "holdfast.site" -}}
+{{ required "set agent.site to the name of this Kubernetes cluster's site" .Values.agent.site }}
+{{- end }}
+
+{{/* The Secret with the token in the webhook's path, or nothing if the API server is authenticated otherwise. */}}
+{{- define "holdfast.webhookToken" -}}
+{{- $values := .Values.webhook }}
+{{- if not (or $values.clientCASecret $values.allowedCIDRs $values.allowUnauthenticated) }}{{ .Release.Name }}-webhook-token{{ end }}
+{{- end }}
+
+{{/* The keyring that is generated, or nothing if the user has one. */}}
+{{- define "holdfast.generatedKeyring" -}}
+{{- $values := .Values.controller }}
+{{- if not (or $values.keyringSecret (hasKey $values.env "HOLDFAST_AUTH_KEYRING")) }}{{ .Release.Name }}-keyring{{ end }}
+{{- end }}
+
+{{/* Annotations of an object whose removal would delete data, or the resources that describe it. */}}
+{{- define "holdfast.keep" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Delete=false,Prune=false
+{{- end }}
+
+{{/* Prints something unless an object exists that is not this release's. Takes the root context and the result of lookup. */}}
+{{- define "holdfast.isOwn" -}}
+{{- $release := (first .).Release }}
+{{- $annotations := dig "metadata" "annotations" dict (last .) }}
+{{- $owner := list (get $annotations "meta.helm.sh/release-namespace") (get $annotations "meta.helm.sh/release-name") }}
+{{- if or (not (last .)) (deepEqual $owner (list $release.Namespace $release.Name)) }}true{{ end }}
+{{- end }}
+
+{{/* A part's role in the whole cluster. The caller appends the rules. */}}
+{{- define "holdfast.clusterRole" -}}
+{{- $release := (first .).Release }}
+{{- $name := printf "%s-%s-%s" $release.Namespace $release.Name (last .) -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: {{ $name }} }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }} }
+subjects: [{ kind: ServiceAccount, name: {{ $release.Name }}-{{ last . }}, namespace: {{ quote $release.Namespace }} }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: {{ $name }} }
 {{- end }}
 
 {{- define "holdfast.instanceNamespace" -}}

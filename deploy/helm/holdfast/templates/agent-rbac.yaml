@@ -1,10 +1,14 @@
 {{- if .Values.agent.enabled }}
-{{- $name := printf "%s-%s-agent" .Release.Namespace .Release.Name }}
 {{ include "holdfast.role" (list . "agent") }}
 rules:
   - apiGroups: [""]
-    resources: [pods, persistentvolumeclaims, configmaps]
+    resources: [pods, persistentvolumeclaims]
     verbs: [get, list, watch, create, patch, delete]
+  # The records, and the listeners.
+  - apiGroups: [""]
+    resources: [configmaps, services]
+    verbs: [get, list, watch, create, patch, update, delete]
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
   # The readiness gate.
   - { apiGroups: [""], resources: [pods/status], verbs: [patch] }
   # Probes and hooks.
@@ -12,15 +16,7 @@ rules:
   - { apiGroups: [""], resources: [pods/log], verbs: [get] }
 ---
 # The nodes' zones and capacity.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata: { name: {{ $name }} }
+{{ include "holdfast.clusterRole" (list . "agent") }}
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata: { name: {{ $name }} }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }} }
-subjects: [{ kind: ServiceAccount, name: {{ .Release.Name }}-agent, namespace: {{ quote .Release.Namespace }} }]
 {{- end }}

@@ -2,6 +2,7 @@
 {{- $part := list . "controller" }}
 {{- $name := printf "%s-controller" .Release.Name }}
 {{- $values := .Values.controller }}
+{{- $keyring := $values.keyringSecret | default (include "holdfast.generatedKeyring" .) }}
 {{- $zoneLabel := "topology.kubernetes.io/zone" }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -9,8 +10,10 @@ metadata: {{- include "holdfast.metadata" $part | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ $values.replicas }}
-  # No controller is ready without a quorum, so they have to start together. Updates still take one at a time.
+  # No controller is ready without a quorum, so they have to start together.
   podManagementPolicy: Parallel
+  # With that policy, a rolling update deletes a healthy Pod while another is down. The maintainer deletes them instead.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   minReadySeconds: 10
   selector:
     matchLabels: {{- include "holdfast.selector" $part | nindent 6 }}
@@ -47,7 +50,11 @@ spec:
               {{- if $values.bootstrap }}
               {{- $others := include "holdfast.controllers" (list . 2381) | splitList "," | rest | join "," }}
               if [ "$HOLDFAST_NODE_NAME" = {{ $name }}-0 ] && [ ! -e "$HOLDFAST_DATA_DIR/identity" ]; then
-                bootstrap.sh {{ quote $others }}{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
+                if [ "$(</etc/holdfast/bootstrap/state)" = pending ]; then
+                  bootstrap.sh {{ quote $others }}{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
+                else
+                  echo "joining the cluster that the ConfigMap {{ .Release.Name }}-bootstrap records; to start a new one, delete that" >&2
+                fi
               fi
               {{- end }}
               [ -n "$HOLDFAST_NODE_ZONE" ] || unset HOLDFAST_NODE_ZONE
@@ -70,7 +77,7 @@ spec:
             - { name: HOLDFAST_TLS_KEY, value: /etc/holdfast/tls/tls.key }
             - { name: HOLDFAST_AUTH_REQUIRED, value: "true" }
             - { name: HOLDFAST_LOG_LEVEL, value: {{ quote .Values.logLevel }} }
-            {{- if $values.keyringSecret }}
+            {{- if $keyring }}
             - { name: HOLDFAST_AUTH_KEYRING, value: /etc/holdfast/keyring/keyring }
             {{- end }}
             {{- range $key, $value := $values.env }}
@@ -85,14 +92,16 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: tmp, mountPath: /tmp }
+            - { name: bootstrap, mountPath: /etc/holdfast/bootstrap, readOnly: true }
             - { name: tls, mountPath: /etc/holdfast/tls, readOnly: true }
-            {{- if $values.keyringSecret }}
+            {{- if $keyring }}
             - { name: keyring, mountPath: /etc/holdfast/keyring, readOnly: true }
             {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
+        - { name: bootstrap, configMap: { name: {{ .Release.Name }}-bootstrap } }
         - { name: tls, secret: { secretName: {{ quote $values.tlsSecret }}, defaultMode: 0440 } }
-        {{- with $values.keyringSecret }}
+        {{- with $keyring }}
         - { name: keyring, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
 ---

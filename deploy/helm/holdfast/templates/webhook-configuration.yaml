@@ -3,8 +3,8 @@
 {{- $caBundle := $values.caBundle | b64enc }}
 {{- if not (or $caBundle (hasKey $values.annotations "cert-manager.io/inject-ca-from")) }}
 {{- $caBundle = lookup "v1" "Secret" .Release.Namespace $values.tlsSecret | dig "data" "ca.crt" "" }}
-{{- $_ := required (printf "set webhook.caBundle, or first create the Secret %s with a ca.crt" $values.tlsSecret) $caBundle }}
 {{- end }}
+# The maintainer sets the caBundle and the path if they are left out here.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:
@@ -18,7 +18,12 @@ webhooks:
     sideEffects: NoneOnDryRun
     timeoutSeconds: 10
     clientConfig:
-      service: { namespace: {{ quote $.Release.Namespace }}, name: {{ $.Release.Name }}-webhook, path: /validate }
+      service:
+        namespace: {{ quote $.Release.Namespace }}
+        name: {{ $.Release.Name }}-webhook
+        {{- if not (include "holdfast.webhookToken" $) }}
+        path: /validate
+        {{- end }}
       {{- with $caBundle }}
       caBundle: {{ . }}
       {{- end }}

@@ -1,9 +1,7 @@
 {{- if .Values.webhook.enabled }}
 {{- $part := list . "webhook" }}
 {{- $values := .Values.webhook }}
-{{- if not (or $values.clientCASecret $values.allowedCIDRs $values.allowUnauthenticated) }}
-{{- fail "anyone who can call the webhook can restart instances: set webhook.clientCASecret, webhook.allowedCIDRs or webhook.allowUnauthenticated" }}
-{{- end }}
+{{- $token := include "holdfast.webhookToken" . }}
 {{ include "holdfast.role" $part }}
 rules:
   # An eviction names its Pod, but has none of its labels.
@@ -36,6 +34,9 @@ spec:
             {{- if $values.clientCASecret }}
             - --tls-client-ca=/etc/holdfast/client-ca/ca.crt
             {{- end }}
+            {{- if $token }}
+            - --path-token-file=/etc/holdfast/token/token
+            {{- end }}
             {{- range $values.clientNames }}
             - {{ print "--tls-client-name=" . | quote }}
             {{- end }}
@@ -51,7 +52,13 @@ spec:
             {{- if $values.clientCASecret }}
             - { name: client-ca, mountPath: /etc/holdfast/client-ca, readOnly: true }
             {{- end }}
+            {{- if $token }}
+            - { name: token, mountPath: /etc/holdfast/token, readOnly: true }
+            {{- end }}
       volumes:
+        {{- with $token }}
+        - { name: token, secret: { secretName: {{ . }}, defaultMode: 0440 } }
+        {{- end }}
         - { name: tls, secret: { secretName: {{ quote .Values.agent.tlsSecret }}, defaultMode: 0440 } }
         - { name: serving, secret: { secretName: {{ quote $values.tlsSecret }}, defaultMode: 0440 } }
         {{- with $values.clientCASecret }}

@@ -1,0 +1,110 @@
+"""Upgrades the chart of a release under a running Redis. It has one agent, and its user's certificates."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import image
+from deployment import await_writes, built_in, lost_writes
+from harness import skip, until
+from installed import CHART, CONTROLLERS, INSTANCES, OWN, Installed, InstalledTest
+
+from clients import PASSWORD, Load, Redis
+
+RELEASE = "a3f745fc"
+
+
+class ReleasedChartTest(InstalledTest):
+    def setUp(self):
+        self.installed = Installed(1)
+        self.cluster, self.sandbox = self.installed.cluster, self.installed.sandbox
+
+    def install_release(self):
+        """Installs the released chart with its own binary, and with certificates as its manual describes."""
+        released = os.environ.get("HOLDFAST_OLDER")
+        if not released:
+            skip(
+                "machine",
+                self.id(),
+                f"set HOLDFAST_OLDER to the binary of {RELEASE}, which make test-upgrade builds",
+            )
+        directory, cluster, holdfast = self.sandbox.dir, self.cluster, self.sandbox.output
+        archive = subprocess.check_output(["git", "archive", RELEASE, "deploy/helm"], cwd=CHART.parents[2])
+        subprocess.run(["tar", "--extract"], input=archive, cwd=directory, check=True)
+        built = image.build(directory / "image", Path(released), name=f"{image.REPOSITORY}:{RELEASE}")
+        cluster.import_image("east-1", built)
+        shutil.rmtree(directory / "image")
+        holdfast("tls", "init", "--dir=tls")
+        holdfast("tls", "keygen", "keyring")
+        for namespace in ["holdfast", "holdfast-instances"]:
+            cluster.kubectl("create", "namespace", namespace)
+        create = [OWN, "create", "secret", "generic"]
+        cluster.kubectl(*create, "holdfast-keyring", f"--from-file={directory}/keyring")
+        for part, kind, name, *flags in [
+            ("admin", "user", "admin", "--admin"),
+            ("controller", "controller", "controller", f"--host=*.{CONTROLLERS}"),
+            ("webhook", "server", "webhook", "--host=holdfast-webhook.holdfast.svc"),
+            ("agent", "agent", "east"),
+        ]:
+            holdfast("tls", "issue", kind, name, *flags, "--dir=tls")
+            files = {"ca.crt": "ca.crt", "tls.crt": f"{name}.crt", "tls.key": f"{name}.key"}
+            sources = [f"--from-file={key}={directory}/tls/{file}" for key, file in files.items()]
+            cluster.kubectl(*create, f"holdfast-{part}-tls", *sources)
+        self.installed.log_in()
+        cluster.kubectl(OWN, "delete", "secret", "holdfast-admin-tls")
+        self.installed.values["controller"]["keyringSecret"] = "holdfast-keyring"
+        # The values of that chart have no such parts.
+        del self.installed.values["operator"], self.installed.values["maintainer"]
+        settings = f"--set=image.tag={RELEASE},webhook.allowUnauthenticated=true"
+        self.installed.helm("install", settings, chart=directory / "deploy/helm/holdfast")
+        cluster.wait_chart()
+        return Path(released)
+
+    def test_redis_keeps_running_through_the_upgrade(self):
+        cluster, sandbox = self.cluster, self.sandbox
+        released = self.install_release()
+        until("the agent has attached", lambda: sandbox.host("east"))
+        sandbox.output("secret", "set", "redis-password", "--file", sandbox.write("password", PASSWORD))
+        text = built_in(
+            "redis",
+            f'kubernetes.image = "{image.IMAGE}"',
+            'update.bake = "1s"',
+            'placement.anti_affinity = ""',
+        )
+        apply = ["service", "apply", sandbox.write("cache.toml", text), "--force", "--wait"]
+        sandbox.launch("apply", released, f"--endpoints={sandbox.endpoints}", *apply)
+        until("it is ready", lambda: sandbox.json("service", "list")["services"][0]["health"] == "ready")
+
+        def connect():
+            selector = "--selector=holdfast.io/role=primary"
+            pod = cluster.get(INSTANCES, "pods", selector)["items"][0]
+            return Redis(
+                f"{pod['status']['podIP']}:{pod['spec']['containers'][0]['ports'][0]['containerPort']}"
+            )
+
+        until(
+            "there is a primary",
+            lambda: cluster.get(INSTANCES, "pods", "-lholdfast.io/role=primary")["items"],
+        )
+        load = Load(connect)
+        await_writes(load)
+        pods, host = set(self.installed.instance_pods()), sandbox.host("east")["id"]
+        secrets = cluster.get(OWN, "secret", "holdfast-controller-tls", "holdfast-keyring")
+        cluster.helm("upgrade", "holdfast", CHART, OWN, "--reuse-values", f"--set=image.tag={image.TAG}")
+        cluster.wait_chart()
+        until(
+            "the new agent has attached",
+            lambda: sandbox.json("service", "list")["services"][0]["health"] == "ready",
+        )
+        until("the listeners have Services", lambda: cluster.get(INSTANCES, "services")["items"])
+        await_writes(load)
+        load.stop()
+        self.assertIsNone(load.last_error)
+        self.assertEqual((set(self.installed.instance_pods()), sandbox.host("east")["id"]), (pods, host))
+        self.assertEqual(cluster.get(OWN, "secret", "holdfast-controller-tls", "holdfast-keyring"), secrets)
+        self.assertEqual(cluster.get(OWN, "configmap", "holdfast-bootstrap")["data"]["state"], "done")
+        sandbox.output("service", "restart", "cache", "--wait")
+        self.assertEqual(lost_writes(connect, load.acknowledged), [])
