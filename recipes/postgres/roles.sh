@@ -92,15 +92,20 @@ end_of_wal() {
         if [ $((0x$timeline)) -gt "$(control "Latest checkpoint's TimeLineID")" ]; then
             start=$(awk '/^[0-9]/ { fork = $2 } END { print fork }' "pgdata/pg_wal/$timeline.history")
         fi
-        # Without an end, pg_waldump gives up at the first missing segment before it has printed anything.
-        limit=$(segment_start "$(echo "$segments" | grep "^$timeline" | tail -n 1)")
-        limit=$((limit + $(control 'Bytes per WAL segment')))
-        end=$(LC_ALL=C pg_waldump --stats -p pgdata/pg_wal -t $((0x$timeline)) -s "$start" \
-            -e "$(printf %X/%X $((limit >> 32)) $((limit & 0xFFFFFFFF)))" 2>/dev/null |
+        # Without a first segment, pg_waldump reads the segment size from any file, even from a preallocated one of zeros.
+        # Without a last one, it gives up at the first missing segment before it has printed anything.
+        first=$(segment_name "$timeline" "$(lsn "$start")")
+        last=$(echo "$segments" | grep "^$timeline" | tail -n 1)
+        end=$(LC_ALL=C pg_waldump --stats -p pgdata/pg_wal -s "$start" "$first" "$last" 2>/dev/null |
             sed -n 's/^WAL statistics between .* and \(.*\):$/\1/p')
         [ -z "$end" ] || { lsn "$end"; return; }
     done
     return 1
+}
+
+# Prints the name of the segment that holds a position: TIMELINE POSITION
+segment_name() {
+    printf %s%08X%08X "$1" $(($2 >> 32)) $((($2 & 0xFFFFFFFF) / $(control 'Bytes per WAL segment')))
 }
 
 # Prints the position at which a segment begins. Its name may lack the timeline.

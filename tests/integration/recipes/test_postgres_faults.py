@@ -49,6 +49,12 @@ class FaultsTest(PostgresCase):
             await_writes(self.load)
             self.on_all("checkpoint")
             old = service.primary()
+            for member in service.members():
+                # As PostgreSQL preallocates them. With so many, a listing of the directory begins with one.
+                wal = self.data(member) / "pgdata/pg_wal"
+                timeline = max(path.name for path in wal.glob("?" * 24))[:8]
+                empty = [wal / f"{timeline}{number:016X}" for number in range(32, 256)]
+                self.as_owner(shutil.which("truncate"), "--size=16M", *empty)
             if everything:
                 self.crash_all()
             else:
