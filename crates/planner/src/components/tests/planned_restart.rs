@@ -7,6 +7,7 @@ use service_machine::{Change, InstanceState};
 use super::database;
 use super::failover::assert_writable;
 use super::world::World;
+use crate::testing::agent::PROBE;
 
 /// Loses the primary's host just as a rolling restart stops the first replica. Returns the primary and that replica.
 fn lose_primary_during_restart(position_survives: bool) -> (World, u64, u64) {
@@ -62,6 +63,22 @@ fn replica_that_crashes_after_its_planned_restart_does_not_count() {
 }
 
 #[test]
+fn replica_that_is_still_applying_is_promoted_only_afterwards() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [old, first, second] = world.members();
+    world.programs.hanging.insert((world.name(second), PROBE));
+    world.power_off(world.instance(old).host, Loss::Nothing);
+    world.until(|world| world.primary() == 0);
+    world.programs.broken.extend([first, second]);
+    world.run_for(5000);
+    world.programs.hanging.clear();
+    world.run_for(30_000);
+    assert!(world.group().status.reason.contains("has not applied"));
+    world.programs.broken.remove(&second);
+    world.until(|world| world.primary() == second);
+}
+
+#[test]
 fn broken_replica_vouches_for_one_that_has_as_much() {
     for is_ahead in [false, true] {
         let mut world = World::running(&[database(3, 1, &[])]);
@@ -75,6 +92,6 @@ fn broken_replica_vouches_for_one_that_has_as_much() {
             world.group().replication.primary,
             if is_ahead { old } else { sound }
         );
-        assert_eq!(world.group().status.reason.contains("cannot apply"), is_ahead);
+        assert_eq!(world.group().status.reason.contains("has not applied"), is_ahead);
     }
 }

@@ -206,7 +206,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
         .filter(|member| positions.contains_key(&member.instance));
     draft.blocked = Some(if context.is_in_maintenance() && vetoed.is_none() {
         Reason::FailoverSuspended(replication.reason.clone())
-    } else if replication.successor(roles.acks, &positions).is_some() && successor.is_none() {
+    } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
         Reason::NoEligiblePrimary
     } else {
         vetoed.unwrap_or(Reason::NoPrimary {
@@ -239,6 +239,19 @@ fn doubts(context: &Context<'_>, draft: &Draft<'_>) -> String {
     draft.group.replication.replicas().filter_map(doubt).collect()
 }
 
+/// The replicas that may be promoted, without those that have yet to apply what they have received.
+fn sound_successors(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    roles: &Roles,
+    positions: &BTreeMap<u64, u64>,
+) -> Vec<u64> {
+    let mut successors = draft.group.replication.successors(roles.acks, positions);
+    successors
+        .retain(|id| confirmed(context, draft, *id, RoleAction::Fence).is_some_and(|role| !role.broken));
+    successors
+}
+
 /// The most advanced replica with the highest priority. One with priority 0 is chosen only if it can then hand over.
 fn preferred_successor(
     context: &Context<'_>,
@@ -252,7 +265,7 @@ fn preferred_successor(
             .get(id)
             .map_or(0, |instance| context.priority(instance))
     };
-    let successors = draft.group.replication.successors(roles.acks, positions);
+    let successors = sound_successors(context, draft, roles, positions);
     // One that fails its readiness probe, as with a bad version, may be restarted for that.
     let is_ready = |id: u64| {
         live(context, draft, id)
