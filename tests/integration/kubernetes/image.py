@@ -24,6 +24,7 @@ POSTGRES_TOOLS = (
 MARIADB_PROGRAMS = (
     "mariadb mariadb-admin mariadb-binlog mariadb-check mariadb-dump mariadb-install-db mariadb-upgrade"
 )
+MARIADB_OTHERS = ["/usr/bin/my_print_defaults", "/usr/bin/resolveip", "/usr/sbin/mariadbd"]
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"
 PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli"]
@@ -69,7 +70,7 @@ def copy_mariadb(root: Path) -> None:
     programs = [path for path in clients if path.name in MARIADB_PROGRAMS.split()]
     tools = [*SHELL_TOOLS.split(), *POSTGRES_TOOLS.split(), "expr", "hostname", "uname", "chown", "getconf"]
     copy_files(root, tools, [Path("/usr/share/mysql"), Path("/usr/lib/mysql")])
-    for path in [*programs, Path("/usr/bin/my_print_defaults"), Path("/usr/sbin/mariadbd")]:
+    for path in [*programs, *map(Path, MARIADB_OTHERS)]:
         copy_files(root, [path])
         (root / path.parent.relative_to("/")).mkdir(parents=True, exist_ok=True)
         (root / path.relative_to("/")).symlink_to(f"/bin/{path.name}")

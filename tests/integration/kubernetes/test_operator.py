@@ -194,7 +194,8 @@ class OperatorTest(InstalledTest):
         self.sandbox.output("service", "scale", "shop/web", "2", "--wait")
         until("it is shown", lambda: self.installed.await_reason("shop", "web", "Ready")["ready"] == "2/2")
 
-        self.apply("web", sleeper(command="exit 1"), "RolledBack")
+        # A kubelet takes seconds to report an exit, so this needs the default `bake`.
+        self.apply("web", sleeper(command="exit 1", update={}), "RolledBack")
         self.assertEqual(self.health("web"), "Degraded")
         self.cluster.kubectl(OWN, "delete", "pods", "--selector=app.kubernetes.io/component=operator")
         assert_stays(8, lambda: len(self.sandbox.json("service", "history", "shop/web")["versions"]))

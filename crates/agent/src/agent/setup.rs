@@ -54,7 +54,7 @@ pub struct Setups {
 enum Work {
     /// With the name of the directory.
     Setup(String),
-    Prefetch(Prefetch),
+    Prefetch(Box<Prefetch>),
     Collection,
 }
 
@@ -128,7 +128,7 @@ impl Setups {
                     record.is_some_and(|record| waiting.iter().any(|(_, digest)| *digest == record.digest))
                 }
                 Work::Prefetch(prefetch) => {
-                    waiting.is_empty() && requested_prefetch(state, space) == Some(prefetch)
+                    waiting.is_empty() && requested_prefetch(state, space) == Some(&**prefetch)
                 }
                 Work::Collection => true,
             };
@@ -153,7 +153,7 @@ impl Setups {
         let name = match job.work {
             Work::Setup(name) => name,
             Work::Prefetch(prefetch) if job.guard.is_some() => {
-                return self.finish_prefetch(space, prefetch, outcome);
+                return self.finish_prefetch(space, *prefetch, outcome);
             }
             Work::Prefetch(_) | Work::Collection => return,
         };

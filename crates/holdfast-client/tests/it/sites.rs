@@ -39,6 +39,14 @@ impl Sites for Fake {
         Err(Status::unimplemented("not scripted"))
     }
 
+    async fn set_allowances(&self, _: Request<v1::NamespaceAllowances>) -> Reply<v1::NamespaceAllowances> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn get_allowances(&self, _: Request<v1::GetAllowancesRequest>) -> Reply<v1::NamespaceAllowances> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn list(&self, _: Request<v1::ListSitesRequest>) -> Reply<v1::ListSitesResponse> {
         Err(Status::unimplemented("not scripted"))
     }

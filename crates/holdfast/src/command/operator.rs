@@ -53,7 +53,7 @@ It needs only --endpoints and --cacert for the controllers, because each Kuberne
         #[arg(long, default_value = "cluster.local", value_name = "DOMAIN")]
         cluster_domain: String,
         #[command(flatten)]
-        serving: Serving,
+        serving: Box<Serving>,
     },
     /// Create and renew the certificates of a Helm release, record its bootstrap, and restart its outdated controllers
     #[command(after_help = "\

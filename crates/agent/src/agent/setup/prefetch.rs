@@ -77,7 +77,7 @@ impl Setups {
             artifacts.prefetch(&next.artifacts, &cache, &cancellation).await
         };
         let job = Job {
-            work: Work::Prefetch(prefetch),
+            work: Work::Prefetch(Box::new(prefetch)),
             guard: Some(guard),
             _task: self.spawn_job(space, download),
         };

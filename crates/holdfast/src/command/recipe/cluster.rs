@@ -220,8 +220,11 @@ impl Cluster {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let errors = String::from_utf8_lossy(&output.stderr);
-        let error = errors.rsplit_once("error: ").map_or(&*errors, |(_, error)| error);
+        let errors = format!("\n{}", String::from_utf8_lossy(&output.stderr));
+        // The error may quote a program's own, in the middle of a line.
+        let error = errors
+            .rsplit_once("\nerror: ")
+            .map_or(errors.trim(), |(_, error)| error);
         Err(error
             .lines()
             .filter(|line| !line.starts_with("hint: "))
@@ -237,6 +240,10 @@ impl Cluster {
             .await
             .map_err(|error| error.to_string())?
         {
+            // The logs are deleted with the Pods.
+            let logs = self.run(&["service", "logs", &service.name]).await;
+            let file = self.directory.join(format!("service-{}.log", service.name));
+            fs::write(file, logs.unwrap_or_else(|error| error)).map_err(|error| error.to_string())?;
             self.run(&["service", "delete", &service.name, "--yes", "--wait"])
                 .await?;
         }

@@ -1,4 +1,3 @@
-
 use super::*;
 use std::io::{Read, Write};
 use std::process::{Child, Command, Output, Stdio};
