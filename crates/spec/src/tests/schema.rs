@@ -30,8 +30,10 @@ fn attempt(path: &[&str], value: Node) -> String {
 }
 
 fn accepts(path: &[&str], value: Node) -> bool {
+    // A scalar may be refused for its text alone.
+    let is_scalar = value.text().is_some();
     let error = attempt(path, value);
-    !error.starts_with("invalid type") && !error.starts_with("expected one of")
+    !error.starts_with("invalid type") && (is_scalar || !error.starts_with("expected"))
 }
 
 /// Returns the names that an error lists as expected, if it begins with `prefix`.
