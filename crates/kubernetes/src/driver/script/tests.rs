@@ -1,3 +1,5 @@
+//! Tests of the scripts that run inside a Pod, on a local shell.
+
 use super::*;
 use std::io::{Read, Write};
 use std::process::{Child, Command, Output, Stdio};
