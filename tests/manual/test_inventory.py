@@ -11,6 +11,7 @@ E2E = "tests/e2e/tests/e2e"
 RECIPES = "tests/integration/recipes"
 DEMOS = "tests/integration/demos/test_examples.py"
 SHOP = "tests/integration/drivers/test_shop.py"
+OPERATOR = "tests/integration/kubernetes/test_operator.py"
 SDK = "clients/python/tests/test_entity.py"
 
 # Each test that runs examples, as FILE::FUNCTION and the other files through which it reaches them. The
@@ -49,6 +50,9 @@ RUNS = {
     ],
     f"{E2E}/services.rs::envoy_follows_endpoint_changes tests/e2e/src/daemon.rs": ["services/envoy.yaml"],
     f"{E2E}/site_commands.rs::example_is_updated_in_waves": ["services/sites.toml"],
+    f"{OPERATOR}::test_a_tenant_stays_within_its_namespace_sites_and_allowances": [
+        "services/pod-options.toml"
+    ],
     f"{RECIPES}/test_mariadb.py::test_copies_have_large_rows_history_and_events": ["recipes/mariadb.toml"],
     f"{RECIPES}/test_postgres.py::test_diverged_primary_is_rewound {RECIPES}/elected.py": [
         "recipes/postgres.toml"

@@ -5,7 +5,9 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Run Holdfast",
-        &["dev", "init", "serve", "config", "agent", "lb", "webhook"],
+        &[
+            "dev", "init", "serve", "config", "agent", "lb", "operator", "webhook",
+        ],
     ),
     (
         "Run services",

@@ -61,13 +61,9 @@ Examples:
   holdfast operator installation \"$INSTALLATION\"")]
     Installation {
         /// The description of the release, which the chart renders
-        #[arg(value_name = "JSON", value_parser = installation)]
-        installation: Box<Installation>,
+        #[arg(value_name = "JSON")]
+        installation: String,
     },
-}
-
-fn installation(text: &str) -> serde_json::Result<Box<Installation>> {
-    serde_json::from_str(text)
 }
 
 fn progress(view: &v1::ServiceView, wall_ms: u64) -> Progress {
@@ -95,7 +91,9 @@ pub async fn run(args: Args, global: Global) -> Result {
     let address = args.listen_http.as_deref();
     match args.duty {
         Duty::Installation { installation } => {
-            let maintainer = Maintainer::new(*installation, env, client);
+            let installation: Installation = serde_json::from_str(&installation)
+                .map_err(|error| Failure::usage(format!("invalid description of the release: {error}")))?;
+            let maintainer = Maintainer::new(installation, env, client);
             let work = async |stop: Stop| {
                 let running = futures::future::select(Box::pin(maintainer.run()), stop);
                 serve_during(
