@@ -154,7 +154,8 @@ impl Check {
         }
         let is_foreign = view.is_some() && current.is_none();
         if let Some(old) = view.as_ref().and_then(|view| view.spec.as_ref()) {
-            let (old, new) = (without_pins(old), without_pins(&spec));
+            let old = without_pins(old);
+            let new = without_pins(&spec);
             if old.guard != new.guard && old.guard.as_ref().is_some_and(|own| !own.allows(&self.user)) {
                 return Err(Verdict::Denied(format!(
                     "the service's guard does not allow {} to change it",

@@ -168,7 +168,8 @@ impl Operator {
     }
 
     async fn write_status(&self, object: &DynamicObject, status: &Status) -> Result<(), ApiError> {
-        let (api, name) = (self.api(object), object.name_any());
+        let api = self.api(object);
+        let name = object.name_any();
         let options = PatchParams::default();
         // With the UID, it cannot reach a successor of the same name.
         let patch = Patch::Merge(json!({"metadata": {"uid": object.uid()}, "status": status}));
@@ -186,7 +187,8 @@ impl Operator {
         if finalizers.len() == object.finalizers().len() {
             return Ok(());
         }
-        let (api, name) = (self.api(object), object.name_any());
+        let api = self.api(object);
+        let name = object.name_any();
         let options = PatchParams::default();
         let metadata = json!({"resourceVersion": object.resource_version(), "finalizers": finalizers});
         let patch = Patch::Merge(json!({"metadata": metadata}));

@@ -78,7 +78,8 @@ impl Maintainer {
             .iter()
             .flat_map(|spec| spec.selector.match_labels.iter().flatten());
         let selector: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
-        let (api, selected) = (self.pods(), ListParams::default().labels(&selector.join(",")));
+        let api = self.pods();
+        let selected = ListParams::default().labels(&selector.join(","));
         let pods = request("list the controllers' Pods", || api.list(&selected)).await?;
         let status = set
             .status
