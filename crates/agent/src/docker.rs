@@ -316,7 +316,7 @@ impl DockerState {
             self.env.blocking,
             &self.host.name(record),
             &mut container.body,
-            &request.data,
+            request,
             &defaults.volumes.unwrap_or_default(),
         )
         .await
@@ -377,7 +377,7 @@ impl DockerState {
     /// Removes the containers of an instance that is not running.
     async fn remove_leftovers(&self, record: &StartRecord) -> Result<(), EngineError> {
         for id in self.engine.labelled(&self.host.label(record)).await? {
-            volumes::save_and_remove(&self.engine, self.env.blocking, &id).await?;
+            volumes::save_and_remove(&self.engine, self.env.blocking, &id, &record.home).await?;
         }
         Ok(())
     }
@@ -467,7 +467,9 @@ impl DockerState {
             command::kill_tagged(&self.env, tag).await;
         }
         // The container has stopped, so a failure must not delay the report. The next start and `forget` try again.
-        if let Err(error) = volumes::save_and_remove(&self.engine, self.env.blocking, &name).await {
+        if let Err(error) =
+            volumes::save_and_remove(&self.engine, self.env.blocking, &name, &record.home).await
+        {
             tracing::warn!(container = name, %error, "failed to remove a stopped container");
         }
         Ok(())

@@ -7,7 +7,7 @@
 //! DATA/services/SPACE     one service: its latest assignments, and its instances' ports and drivers
 //! DATA/exec/              state of the `exec` driver
 //! DATA/instances/SPACE-ID an instance's directory: `log`, the working directory `data`, and in a group also
-//!                         `group` and `backup`; ID is the instance that created it
+//!                         `group` and `backup`; see also `docker::volumes`; ID is the instance that created it
 //! DATA/secrets/SPACE-ID   the files of an instance that has secrets, and its `group`; removed with the instance
 //! DATA/secret-values/     the secrets that a restart after a reboot needs
 //! DATA/leases/            see `exec::watchdog`

@@ -8,6 +8,8 @@ use std::path::Path;
 
 /// Name of the data directory within an instance's directory.
 pub const DATA: &str = "data";
+/// Name of the directory that holds an image's volumes, within the data directory or beside it.
+pub const IMAGE_VOLUMES: &str = ".image-volumes";
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
@@ -19,23 +21,26 @@ pub fn disk_usage(home: &Path) -> Option<u64> {
     if fs::symlink_metadata(home).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return None;
     }
-    let data = home.join(DATA);
     let mut bytes = 0;
-    walk(&data, |path, metadata| {
-        if path != data {
-            bytes += metadata.blocks() * BLOCK_BYTES;
-        }
-    });
+    for root in [DATA, IMAGE_VOLUMES].map(|name| home.join(name)) {
+        walk(&root, |path, metadata| {
+            if path != root {
+                bytes += metadata.blocks() * BLOCK_BYTES;
+            }
+        });
+    }
     Some(bytes)
 }
 
 /// Removes an instance's directory, including its log, if it holds no data. Returns whether it is gone.
 pub fn remove_if_empty(home: &Path) -> io::Result<bool> {
-    // The kernel decides what is empty. It also refuses a symbolic link or a mount point.
-    match fs::remove_dir(home.join(DATA)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(false),
-        _ => erase(home).map(|()| true),
+    for name in [IMAGE_VOLUMES, DATA] {
+        // The kernel decides what is empty. It also refuses a symbolic link or a mount point.
+        if fs::remove_dir(home.join(name)).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+            return Ok(false);
+        }
     }
+    erase(home).map(|()| true)
 }
 
 /// Removes a directory with all its content, if it exists.
@@ -108,6 +113,9 @@ mod tests {
         assert!(!remove_if_empty(&home).unwrap(), "the data may be elsewhere");
         fs::remove_file(home.join(DATA)).unwrap();
         fs::create_dir(home.join(DATA)).unwrap();
+        fs::create_dir_all(home.join(IMAGE_VOLUMES).join("kept")).unwrap();
+        assert!(!remove_if_empty(&home).unwrap() && home.join(DATA).exists());
+        fs::remove_dir_all(home.join(IMAGE_VOLUMES)).unwrap();
         assert!(remove_if_empty(&home).unwrap() && !home.exists());
     }
 }

@@ -7,6 +7,9 @@
 //! DATA/.image-volumes/%2Fvar%2Flib%2Fdb/files    mounted at /var/lib/db
 //! ```
 //!
+//! A volume that contains `settings.data` is kept in the instance's home instead, beside `DATA`, because programs such as `initdb`
+//! need that directory empty.
+//!
 //! That directory begins as a copy of an anonymous volume: of a new one, which has the image's files and their owners, or of the
 //! one that a container of an earlier agent has used. The engine makes the copy, so the agent need not be root.
 //!
@@ -21,11 +24,12 @@ use std::path::{Path, PathBuf};
 
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountPoint, MountType};
 use env::Blocking;
+use proto::driver::LaunchRequest;
 
 use super::container::DATA_LABEL;
 use super::engine::{Engine, EngineError};
+use crate::volume::IMAGE_VOLUMES;
 
-const DIRECTORY: &str = ".image-volumes";
 /// Where the two containers of a copy have the anonymous volume and the new directory. The first one's name is copied too.
 const COPY_FROM: &str = "/.holdfast-from/files";
 const COPY_TO: &str = "/.holdfast-to";
@@ -37,26 +41,30 @@ struct Volume {
     target: String,
     /// The directory that contains the one that is mounted.
     parent: PathBuf,
+    /// What `parent` is with another `settings.data`.
+    other_parent: PathBuf,
     /// If it is within `settings.data`, the directory that it would hide, relative to the data.
     hidden: Option<PathBuf>,
 }
 
 impl Volume {
-    /// Returns `None` for a path that is the data directory, or contains `settings.data`. That directory must stay empty for
-    /// programs such as `initdb`. `data_targets` has the paths at which it is mounted.
-    fn new(target: &str, data: &str, data_targets: &[&str]) -> Option<Volume> {
+    /// Returns `None` for one of `data_targets`, the paths at which the data directory is mounted.
+    fn new(target: &str, home: &str, data: &str, data_targets: &[&str]) -> Option<Volume> {
         let path: PathBuf = Path::new("/").join(target).components().collect();
         let target = path.to_str()?.to_owned();
         let mut chosen = data_targets.iter().filter(|own| **own != data);
         let hidden = chosen
             .clone()
             .find_map(|own| Some(path.strip_prefix(own).ok()?.to_owned()));
-        let is_covered = target == data || chosen.any(|own| Path::new(own).starts_with(&path));
+        let is_data = data_targets.iter().any(|own| Path::new(own) == path);
+        let contains_data = chosen.any(|own| Path::new(own).starts_with(&path));
         let name = target.replace('%', "%25").replace('/', "%2F");
-        let parent = Path::new(data).join(DIRECTORY).join(name);
-        (!is_covered).then_some(Volume {
+        let roots = if contains_data { [home, data] } else { [data, home] };
+        let [parent, other_parent] = roots.map(|root| Path::new(root).join(IMAGE_VOLUMES).join(&name));
+        (!is_data).then_some(Volume {
             target,
             parent,
+            other_parent,
             hidden,
         })
     }
@@ -69,16 +77,21 @@ impl Volume {
         self.parent.with_file_name("incomplete")
     }
 
-    /// Whether it has been copied. Blocks.
-    fn exists(&self) -> io::Result<bool> {
-        is_directory(&self.source(), 3)
+    /// Returns its copy, if there is one. Blocks.
+    fn find_copy(&self) -> io::Result<Option<PathBuf>> {
+        for copy in [self.source(), self.other_parent.join("files")] {
+            if is_directory(&copy, 3)? {
+                return Ok(Some(copy));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the directory that already has its files, if any: its copy, or what an image without this volume has stored at
     /// its path. Blocks.
     fn find(&self) -> io::Result<Option<PathBuf>> {
-        if self.exists()? {
-            return Ok(Some(self.source()));
+        if let Some(copy) = self.find_copy()? {
+            return Ok(Some(copy));
         }
         let Some((data, relative)) = self.parent.ancestors().nth(2).zip(self.hidden.as_ref()) else {
             return Ok(None);
@@ -148,16 +161,17 @@ pub async fn mount(
     blocking: Blocking,
     name: &str,
     body: &mut ContainerCreateBody,
-    data: &str,
+    request: &LaunchRequest,
     declared: &[String],
 ) -> Result<(), EngineError> {
+    let LaunchRequest { home, data, .. } = request;
     let mounts = body
         .host_config
         .iter()
         .flat_map(|config| config.mounts.iter().flatten());
     let own: Vec<Mount> = mounts
         .clone()
-        .filter(|mount| mount.source.as_deref() == Some(data))
+        .filter(|mount| mount.source.as_ref() == Some(data))
         .cloned()
         .collect();
     let data_targets: Vec<&str> = own.iter().filter_map(|mount| mount.target.as_deref()).collect();
@@ -168,7 +182,7 @@ pub async fn mount(
     };
     let volumes: Vec<Volume> = declared
         .iter()
-        .filter_map(|target| Volume::new(target, data, &data_targets))
+        .filter_map(|target| Volume::new(target, home, data, &data_targets))
         .filter(|volume| !is_mounted(volume))
         .collect();
     let mut added = Vec::new();
@@ -177,7 +191,7 @@ pub async fn mount(
         if found.is_none() {
             let seed = format!("{name}-seed");
             engine.recreate(&seed, unstarted(body, own.clone())).await?;
-            save_and_remove(engine, blocking, &seed).await?;
+            save_and_remove(engine, blocking, &seed, home).await?;
         }
         let source = found.unwrap_or_else(|| volume.source());
         added.push(new_mount(MountType::BIND, &source, &volume.target));
@@ -188,7 +202,12 @@ pub async fn mount(
 }
 
 /// Removes a container that is not running, if it exists, after copying the anonymous volumes that its instance's data lacks.
-pub async fn save_and_remove(engine: &Engine, blocking: Blocking, name: &str) -> Result<(), EngineError> {
+pub async fn save_and_remove(
+    engine: &Engine,
+    blocking: Blocking,
+    name: &str,
+    home: &str,
+) -> Result<(), EngineError> {
     let Some(container) = engine.inspect(name).await? else {
         return Ok(());
     };
@@ -219,8 +238,8 @@ pub async fn save_and_remove(engine: &Engine, blocking: Blocking, name: &str) ->
     };
     for mount in &mounts {
         if let (Some(anonymous), Some(target)) = (&mount.name, &mount.destination)
-            && let Some(volume) = Volume::new(target, data, &data_targets)
-            && !volume.on_disk(blocking, Volume::exists).await?
+            && let Some(volume) = Volume::new(target, home, data, &data_targets)
+            && volume.on_disk(blocking, Volume::find_copy).await?.is_none()
         {
             tracing::info!(
                 container = name,

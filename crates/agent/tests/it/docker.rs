@@ -278,6 +278,31 @@ async fn image_volume_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn image_volume_around_the_data_directory_is_kept_outside_it() {
+    let Some(mut engine) = Engine::with_volume("/var/store") else {
+        return;
+    };
+    let dir = engine.instances();
+    let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
+    start.request.user = "app".into();
+    let settings = &mut start.request.settings;
+    settings.insert("data".into(), "/var/store/15/main".into());
+    run_again(&mut start).await;
+    assert_eq!(
+        run_again(&mut start).await,
+        "exit status: 0; last log line: seeded row row"
+    );
+    assert!(!start.path(".image-volumes").exists());
+
+    start.request.settings.clear();
+    assert_eq!(
+        run_again(&mut start).await,
+        "exit status: 0; last log line: seeded row row row"
+    );
+    start.forget().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn image_volume_is_not_mounted_through_a_link() {
     let Some(mut engine) = Engine::with_volume("/var/store") else {
         return;
