@@ -8,8 +8,8 @@ use std::path::Path;
 
 /// Name of the data directory within an instance's directory.
 pub const DATA: &str = "data";
-/// Name of the directory that holds an image's volumes, within the data directory or beside it.
-pub const IMAGE_VOLUMES: &str = ".image-volumes";
+/// Name of the directory that holds an image's volumes, beside the data directory.
+pub const IMAGE_VOLUMES: &str = "image-volumes";
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;

@@ -19,8 +19,6 @@ use crate::variables::Environment;
 
 /// The container label that identifies the agent and the instance.
 pub const LABEL: &str = "io.holdfast.instance";
-/// The label with the instance's data directory.
-pub const DATA_LABEL: &str = "io.holdfast.data";
 /// Minimum size of each of the two files in which the engine keeps output until the agent has copied it.
 const MIN_ENGINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 
@@ -121,7 +119,6 @@ impl Container {
         .into_iter();
         let labels = [
             (LABEL, host.label(record)),
-            (DATA_LABEL, request.data.clone()),
             ("io.holdfast.namespace", request.namespace.clone()),
             ("io.holdfast.service", request.service.clone()),
         ];

@@ -1,6 +1,7 @@
 //! The calls that the `docker` driver makes to the Docker Engine.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -220,6 +221,29 @@ impl Engine {
         };
         self.client().await?.create_container(Some(options), body).await?;
         Ok(())
+    }
+
+    /// Returns where those of `paths` lead that are links in a container, which is created for the purpose and removed.
+    pub async fn resolve_links(
+        &self,
+        name: &str,
+        body: ContainerCreateBody,
+        paths: Vec<PathBuf>,
+    ) -> Result<BTreeMap<PathBuf, PathBuf>> {
+        let client = self.client().await?;
+        self.recreate(name, body).await?;
+        let mut links = BTreeMap::new();
+        for path in paths {
+            let options = ContainerArchiveInfoOptions {
+                path: path.to_string_lossy().into_owned(),
+            };
+            let stat = client.get_container_archive_info(name, Some(options)).await;
+            if let Some(stat) = unless(&[NOT_FOUND], stat)?.filter(|stat| !stat.link_target.is_empty()) {
+                links.insert(path, stat.link_target.into());
+            }
+        }
+        self.remove(name).await?;
+        Ok(links)
     }
 
     /// Copies `path` of the container `from` into `directory` of the container `to`, with its owners and modes.

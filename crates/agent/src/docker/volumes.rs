@@ -1,14 +1,11 @@
 //! Keeps what a container stores in its image's `VOLUME`s.
 //!
 //! The engine would give each an anonymous volume, which is removed with the container. So each is a bind mount of a directory
-//! within the instance's data:
+//! in the instance's home. The data directory would not do, because programs need it empty at first, and may clear it.
 //!
 //! ```text
-//! DATA/.image-volumes/%2Fvar%2Flib%2Fdb/files    mounted at /var/lib/db
+//! HOME/image-volumes/%2Fvar%2Flib%2Fdb/files    mounted at /var/lib/db
 //! ```
-//!
-//! A volume that contains `settings.data` is kept in the instance's home instead, beside `DATA`, because programs such as `initdb`
-//! need that directory empty.
 //!
 //! That directory begins as a copy of an anonymous volume: of a new one, which has the image's files and their owners, or of the
 //! one that a container of an earlier agent has used. The engine makes the copy, so the agent need not be root.
@@ -16,120 +13,102 @@
 //! Invariants:
 //!
 //! - The directory gets its name only once the copy is complete and synced, and a container is removed only after that.
-//! - The container can write to `DATA`, so no path below it is mounted through a link.
+//! - A new image hides no files. Every copy stays mounted, and a new `VOLUME` shows the files that are already at its path.
+//! - The container can write to what is mounted, so no path within that is mounted through a link.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountPoint, MountType};
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType};
 use env::Blocking;
 use proto::driver::LaunchRequest;
 
-use super::container::DATA_LABEL;
 use super::engine::{Engine, EngineError};
 use crate::volume::IMAGE_VOLUMES;
 
+/// The directory of a copy that is mounted, and the name of a copy in progress.
+const FILES: &str = "files";
+const STAGING: &str = "incomplete";
 /// Where the two containers of a copy have the anonymous volume and the new directory. The first one's name is copied too.
 const COPY_FROM: &str = "/.holdfast-from/files";
 const COPY_TO: &str = "/.holdfast-to";
 
-/// One `VOLUME`, and its place in the instance's data.
+/// The host's directories that hold an instance's data, by their path in the container.
+type Binds = BTreeMap<PathBuf, PathBuf>;
+
+/// The directory with an instance's copies. Its methods block.
 #[derive(Clone)]
-struct Volume {
-    /// The path in the container.
-    target: String,
-    /// The directory that contains the one that is mounted.
-    parent: PathBuf,
-    /// What `parent` is with another `settings.data`.
-    other_parent: PathBuf,
-    /// If it is within `settings.data`, the directory that it would hide, relative to the data.
-    hidden: Option<PathBuf>,
-}
+struct Copies(PathBuf);
 
-impl Volume {
-    /// Returns `None` for one of `data_targets`, the paths at which the data directory is mounted.
-    fn new(target: &str, home: &str, data: &str, data_targets: &[&str]) -> Option<Volume> {
-        let path: PathBuf = Path::new("/").join(target).components().collect();
-        let target = path.to_str()?.to_owned();
-        let mut chosen = data_targets.iter().filter(|own| **own != data);
-        let hidden = chosen
-            .clone()
-            .find_map(|own| Some(path.strip_prefix(own).ok()?.to_owned()));
-        let is_data = data_targets.iter().any(|own| Path::new(own) == path);
-        let contains_data = chosen.any(|own| Path::new(own).starts_with(&path));
-        let name = target.replace('%', "%25").replace('/', "%2F");
-        let roots = if contains_data { [home, data] } else { [data, home] };
-        let [parent, other_parent] = roots.map(|root| Path::new(root).join(IMAGE_VOLUMES).join(&name));
-        (!is_data).then_some(Volume {
-            target,
-            parent,
-            other_parent,
-            hidden,
-        })
+impl Copies {
+    fn of(home: &str) -> Copies {
+        Copies(Path::new(home).join(IMAGE_VOLUMES))
     }
 
-    fn source(&self) -> PathBuf {
-        self.parent.join("files")
-    }
-
-    fn staging(&self) -> PathBuf {
-        self.parent.with_file_name("incomplete")
-    }
-
-    /// Returns its copy, if there is one. Blocks.
-    fn find_copy(&self) -> io::Result<Option<PathBuf>> {
-        for copy in [self.source(), self.other_parent.join("files")] {
-            if is_directory(&copy, 3)? {
-                return Ok(Some(copy));
+    fn list(&self) -> io::Result<Binds> {
+        let entries = match self.0.read_dir() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Binds::new()),
+            entries => entries?,
+        };
+        let mut copies = Binds::new();
+        for entry in entries {
+            let entry = entry?;
+            let name = entry.file_name();
+            let target = name.to_string_lossy().replace("%2F", "/").replace("%25", "%");
+            if target.starts_with('/') {
+                copies.insert(target.into(), entry.path().join(FILES));
             }
         }
-        Ok(None)
+        Ok(copies)
     }
 
-    /// Returns the directory that already has its files, if any: its copy, or what an image without this volume has stored at
-    /// its path. Blocks.
-    fn find(&self) -> io::Result<Option<PathBuf>> {
-        if let Some(copy) = self.find_copy()? {
-            return Ok(Some(copy));
-        }
-        let Some((data, relative)) = self.parent.ancestors().nth(2).zip(self.hidden.as_ref()) else {
-            return Ok(None);
-        };
-        let hidden = data.join(relative);
-        let has_files =
-            is_directory(&hidden, relative.iter().count())? && hidden.read_dir()?.next().is_some();
-        Ok(has_files.then_some(hidden))
+    /// Returns an empty directory for a new copy.
+    fn begin(&self) -> io::Result<PathBuf> {
+        let staging = self.0.join(STAGING);
+        crate::volume::erase(&staging)?;
+        fs::create_dir_all(&staging)?;
+        Ok(staging)
     }
 
-    /// Blocks.
-    fn begin_copy(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.staging()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => fs::create_dir_all(self.staging()),
-        }
+    fn finish(&self, target: &Path) -> io::Result<()> {
+        let staging = self.0.join(STAGING);
+        rustix::fs::syncfs(File::open(&staging)?)?;
+        let name = target.to_string_lossy().replace('%', "%25").replace('/', "%2F");
+        fs::rename(staging, self.0.join(name))?;
+        File::open(&self.0)?.sync_all()
     }
+}
 
-    /// Blocks.
-    fn finish_copy(&self) -> io::Result<()> {
-        let staging = File::open(self.staging())?;
-        rustix::fs::syncfs(&staging)?;
-        fs::rename(self.staging(), &self.parent)?;
-        File::open(self.parent.parent().unwrap_or(&self.parent))?.sync_all()
-    }
+/// Runs file operations on an instance's copies.
+async fn on_disk<T: Send + 'static>(
+    blocking: Blocking,
+    home: &str,
+    work: impl FnOnce(&Copies) -> io::Result<T> + Send + 'static,
+) -> Result<T, EngineError> {
+    let copies = Copies::of(home);
+    let done = blocking.run(move || work(&copies)).await.flatten();
+    done.map_err(|error| EngineError::Rejected(format!("cannot keep the image's volumes: {error}")))
+}
 
-    /// Runs file operations, and names the volume in their error.
-    async fn on_disk<T: Send + 'static>(
-        &self,
-        blocking: Blocking,
-        work: fn(&Volume) -> io::Result<T>,
-    ) -> Result<T, EngineError> {
-        let volume = self.clone();
-        let done = blocking.run(move || work(&volume)).await.flatten();
-        done.map_err(|error| {
-            EngineError::Rejected(format!("cannot keep the image's volume {}: {error}", self.target))
-        })
-    }
+fn absolute(path: &str) -> PathBuf {
+    Path::new("/").join(path).components().collect()
+}
+
+/// Returns the host's directory that `binds` show at `path`, unless that is an empty subdirectory. Blocks.
+fn find_files(binds: &Binds, path: &Path) -> io::Result<Option<PathBuf>> {
+    let innermost = binds
+        .iter()
+        .rev()
+        .find_map(|(target, source)| Some((source, path.strip_prefix(target).ok()?)));
+    let Some((source, relative)) = innermost else {
+        return Ok(None);
+    };
+    let levels = relative.iter().count();
+    let found: PathBuf = source.iter().chain(relative).collect();
+    let is_used = levels == 0 || (is_directory(&found, levels)? && found.read_dir()?.next().is_some());
+    Ok(is_used.then_some(found))
 }
 
 /// Whether `path` exists. Fails unless its last `levels` components are directories, not links. Blocks.
@@ -146,16 +125,41 @@ fn is_directory(path: &Path, levels: usize) -> io::Result<bool> {
     Ok(true)
 }
 
-fn new_mount(kind: MountType, source: &Path, target: &str) -> Mount {
+fn new_mount(kind: MountType, source: &Path, target: &Path) -> Mount {
     Mount {
         typ: Some(kind),
         source: Some(source.to_string_lossy().into_owned()),
-        target: Some(target.to_owned()),
+        target: Some(target.to_string_lossy().into_owned()),
         ..Mount::default()
     }
 }
 
-/// Adds a mount to `body` for each of the image's `declared` volumes, and fills those that are new. `name` is the container's.
+fn mounts_of(body: &ContainerCreateBody) -> &[Mount] {
+    let mounts = body
+        .host_config
+        .as_ref()
+        .and_then(|config| config.mounts.as_deref());
+    mounts.unwrap_or_default()
+}
+
+fn is_mounted(body: &ContainerCreateBody, path: &Path) -> bool {
+    let mut targets = mounts_of(body).iter().filter_map(|mount| mount.target.as_deref());
+    targets.any(|target| Path::new(target) == path)
+}
+
+/// Adds those of `binds` whose path has no mount yet.
+fn add_mounts(body: &mut ContainerCreateBody, binds: &Binds) {
+    for (target, source) in binds {
+        if !is_mounted(body, target) {
+            let config = body.host_config.get_or_insert_default();
+            let mount = new_mount(MountType::BIND, source, target);
+            config.mounts.get_or_insert_default().push(mount);
+        }
+    }
+}
+
+/// Adds a mount to `body` for each copy and each of the image's `declared` volumes, and fills those that are new. `name` is the
+/// container's.
 pub async fn mount(
     engine: &Engine,
     blocking: Blocking,
@@ -164,44 +168,62 @@ pub async fn mount(
     request: &LaunchRequest,
     declared: &[String],
 ) -> Result<(), EngineError> {
-    let LaunchRequest { home, data, .. } = request;
-    let mounts = body
-        .host_config
-        .iter()
-        .flat_map(|config| config.mounts.iter().flatten());
-    let own: Vec<Mount> = mounts
-        .clone()
-        .filter(|mount| mount.source.as_ref() == Some(data))
-        .cloned()
-        .collect();
-    let data_targets: Vec<&str> = own.iter().filter_map(|mount| mount.target.as_deref()).collect();
-    let is_mounted = |volume: &Volume| {
-        mounts
-            .clone()
-            .any(|mount| mount.target.as_deref().map(Path::new) == Some(Path::new(&volume.target)))
-    };
-    let volumes: Vec<Volume> = declared
-        .iter()
-        .filter_map(|target| Volume::new(target, home, data, &data_targets))
-        .filter(|volume| !is_mounted(volume))
-        .collect();
-    let mut added = Vec::new();
-    for volume in volumes {
-        let found = volume.on_disk(blocking, Volume::find).await?;
-        if found.is_none() {
-            let seed = format!("{name}-seed");
-            engine.recreate(&seed, unstarted(body, own.clone())).await?;
-            save_and_remove(engine, blocking, &seed, home).await?;
-        }
-        let source = found.unwrap_or_else(|| volume.source());
-        added.push(new_mount(MountType::BIND, &source, &volume.target));
+    let home = &request.home;
+    let seed = format!("{name}-seed");
+    let declared: Vec<PathBuf> = declared.iter().map(|target| absolute(target)).collect();
+    let mut binds = on_disk(blocking, home, Copies::list).await?;
+    if let Some(target) = request.settings.get("data") {
+        binds.insert(absolute(target), request.data.clone().into());
     }
-    let config = body.host_config.get_or_insert_default();
-    config.mounts.get_or_insert_default().extend(added);
+    if declared
+        .iter()
+        .any(|volume| binds.keys().any(|target| target != volume))
+    {
+        binds = reuse_files(engine, blocking, &seed, body, home, binds, &declared).await?;
+    }
+    add_mounts(body, &binds);
+    if !declared.iter().all(|volume| is_mounted(body, volume)) {
+        let mounts = mounts_of(body).to_vec();
+        engine.recreate(&seed, unstarted(body, mounts)).await?;
+        save_and_remove(engine, blocking, &seed, home).await?;
+        add_mounts(body, &on_disk(blocking, home, Copies::list).await?);
+    }
     Ok(())
 }
 
-/// Removes a container that is not running, if it exists, after copying the anonymous volumes that its instance's data lacks.
+/// Extends `binds` so that no volume hides their files, also if the image has links at their paths.
+async fn reuse_files(
+    engine: &Engine,
+    blocking: Blocking,
+    seed: &str,
+    body: &ContainerCreateBody,
+    home: &str,
+    mut binds: Binds,
+    declared: &[PathBuf],
+) -> Result<Binds, EngineError> {
+    let bare = unstarted(body, Vec::new());
+    let paths = binds.keys().chain(declared).cloned().collect();
+    let links = engine.resolve_links(seed, bare, paths).await?;
+    for (link, real) in &links {
+        if let Some(source) = binds.get(link).cloned() {
+            binds.entry(real.clone()).or_insert(source);
+        }
+    }
+    let declared = declared.to_vec();
+    let extend = move |_: &Copies| {
+        for volume in declared {
+            if !binds.contains_key(&volume)
+                && let Some(source) = find_files(&binds, links.get(&volume).unwrap_or(&volume))?
+            {
+                binds.insert(volume, source);
+            }
+        }
+        Ok(binds)
+    };
+    on_disk(blocking, home, extend).await
+}
+
+/// Removes a container that is not running, if it exists, after copying the anonymous volumes that its instance's home lacks.
 pub async fn save_and_remove(
     engine: &Engine,
     blocking: Blocking,
@@ -212,44 +234,28 @@ pub async fn save_and_remove(
         return Ok(());
     };
     let mounts = container.mounts.unwrap_or_default();
-    let labels = container.config.and_then(|config| config.labels);
-    // A container of an earlier agent has no such label, and no other mount like that of its data.
-    let labelled = labels.as_ref().and_then(|labels| labels.get(DATA_LABEL)).cloned();
-    let is_data = |mount: &&MountPoint| {
-        mount.rw == Some(true)
-            && mount.source == mount.destination
-            && (labelled.is_none() || mount.source == labelled)
-    };
-    let Some(data) = mounts
-        .iter()
-        .find(is_data)
-        .and_then(|mount| mount.source.as_deref())
-    else {
+    // Only an instance's container and its seed have the data directory, which is at its path on the host. The volumes of
+    // another, such as a leftover of a copy, hold nothing of the instance.
+    if !mounts.iter().any(|mount| mount.source == mount.destination) {
         return engine.remove(name).await;
-    };
-    let own = mounts
-        .iter()
-        .filter(|mount| mount.source.as_deref() == Some(data));
-    let data_targets: Vec<&str> = own.filter_map(|mount| mount.destination.as_deref()).collect();
+    }
     let template = ContainerCreateBody {
         image: container.image,
-        labels,
+        labels: container.config.and_then(|config| config.labels),
         ..ContainerCreateBody::default()
     };
-    for mount in &mounts {
-        if let (Some(anonymous), Some(target)) = (&mount.name, &mount.destination)
-            && let Some(volume) = Volume::new(target, home, data, &data_targets)
-            && volume.on_disk(blocking, Volume::find_copy).await?.is_none()
-        {
-            tracing::info!(
-                container = name,
-                volume = target,
-                "copying an image's volume into the instance's data"
-            );
-            volume.on_disk(blocking, Volume::begin_copy).await?;
-            copy(engine, &template, anonymous, &volume.staging()).await?;
-            volume.on_disk(blocking, Volume::finish_copy).await?;
+    for mount in mounts {
+        let Some((anonymous, target)) = mount.name.zip(mount.destination) else {
+            continue;
+        };
+        let target = absolute(&target);
+        if on_disk(blocking, home, Copies::list).await?.contains_key(&target) {
+            continue;
         }
+        tracing::info!(container = name, volume = %target.display(), "copying an image's volume");
+        let staging = on_disk(blocking, home, Copies::begin).await?;
+        copy(engine, &template, &anonymous, &staging).await?;
+        on_disk(blocking, home, move |copies| copies.finish(&target)).await?;
     }
     engine.remove(name).await
 }
@@ -277,8 +283,8 @@ async fn copy(
 ) -> Result<(), EngineError> {
     let reader = format!("holdfast-from-{anonymous}");
     let writer = format!("holdfast-to-{anonymous}");
-    let from = new_mount(MountType::VOLUME, Path::new(anonymous), COPY_FROM);
-    let to = new_mount(MountType::BIND, directory, COPY_TO);
+    let from = new_mount(MountType::VOLUME, Path::new(anonymous), COPY_FROM.as_ref());
+    let to = new_mount(MountType::BIND, directory, COPY_TO.as_ref());
     engine.recreate(&reader, unstarted(template, vec![from])).await?;
     engine.recreate(&writer, unstarted(template, vec![to])).await?;
     let copied = engine.copy(&reader, COPY_FROM, &writer, COPY_TO).await;

@@ -48,7 +48,7 @@ impl Engine {
         Engine::with_volume("")
     }
 
-    /// The image declares `volume`, unless that is empty.
+    /// The image declares the paths in `volume`, which spaces separate.
     fn with_volume(volume: &str) -> Option<Engine> {
         if !rustix::process::geteuid().is_root() || docker(&["version"]).is_none() {
             skip(Missing::Machine, "needs root and a Docker daemon");
@@ -105,13 +105,14 @@ impl Fixture for Engine {
     }
 }
 
-/// Adds the image to every launch.
+/// Adds the image to every launch that names none.
 struct WithImage(DockerDriver, String);
 
 #[async_trait]
 impl Driver for WithImage {
     async fn launch(&self, mut request: Request<LaunchRequest>) -> Result<Response<Process>, Status> {
-        request.get_mut().settings.insert("image".into(), self.1.clone());
+        let settings = &mut request.get_mut().settings;
+        settings.entry("image".into()).or_insert(self.1.clone());
         self.0.launch(request).await
     }
 
@@ -278,28 +279,52 @@ async fn image_volume_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn image_volume_around_the_data_directory_is_kept_outside_it() {
+async fn image_volume_is_kept_outside_the_data_directory() {
     let Some(mut engine) = Engine::with_volume("/var/store") else {
         return;
     };
     let dir = engine.instances();
-    let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
-    start.request.user = "app".into();
-    let settings = &mut start.request.settings;
-    settings.insert("data".into(), "/var/store/15/main".into());
-    run_again(&mut start).await;
-    assert_eq!(
-        run_again(&mut start).await,
-        "exit status: 0; last log line: seeded row row"
-    );
-    assert!(!start.path(".image-volumes").exists());
+    for (instance, data) in [(1, "/var/store/15/main"), (2, "/data")] {
+        let script = format!("{ADD_ROW} {data}/.[!.]*");
+        let mut start = TestStart::new(engine.open().await, &dir, instance, &script);
+        start.request.settings.insert("data".into(), data.into());
+        run_again(&mut start).await;
+        assert_eq!(
+            run_again(&mut start).await,
+            format!("exit status: 0; last log line: seeded row row {data}/.[!.]*")
+        );
+        start.forget().await;
+    }
+}
 
-    start.request.settings.clear();
-    assert_eq!(
-        run_again(&mut start).await,
-        "exit status: 0; last log line: seeded row row row"
-    );
-    start.forget().await;
+#[tokio::test(flavor = "multi_thread")]
+async fn image_with_other_volumes_hides_no_files() {
+    // `/var/link` leads to `/var/store`.
+    let cases = [
+        ("/var", None, "/var /var/store"),
+        ("/var/store", None, "/var"),
+        ("/var/store", None, "/var/link"),
+        ("/var/link", None, "/var/store"),
+        ("/var/store", None, ""),
+        ("", Some("/var/link"), "/var/store"),
+        ("", Some("/var/link"), "/var"),
+    ];
+    for (before, data, after) in cases {
+        let Some((mut engine, next)) = Engine::with_volume(before).zip(Engine::with_volume(after)) else {
+            return;
+        };
+        let dir = engine.instances();
+        let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
+        let data = data.map(|data| ("data".into(), data.into()));
+        start.request.settings.extend(data);
+        let mut rows = run_again(&mut start).await;
+        start.request.settings.insert("image".into(), next.image.clone());
+        for _ in 0..2 {
+            rows += " row";
+            assert_eq!(run_again(&mut start).await, rows, "from {before:?} to {after:?}");
+        }
+        start.forget().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -308,8 +333,9 @@ async fn image_volume_is_not_mounted_through_a_link() {
         return;
     };
     let dir = engine.instances();
-    let start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
-    std::os::unix::fs::symlink(engine.dir.path(), start.path(".image-volumes")).expect("linked");
+    let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
+    start.request.settings.insert("data".into(), "/var".into());
+    std::os::unix::fs::symlink(engine.dir.path(), start.path("store")).expect("linked");
     let process = start.launch().await;
     assert_eq!(process.state(), State::NotStarted);
     assert!(process.text.contains("is not a directory"), "{}", process.text);
@@ -329,7 +355,7 @@ async fn anonymous_volume_of_an_earlier_agents_container_is_kept() {
     let id = engine.containers();
     let name = docker(&["inspect", "--format={{.Name}}", id.trim()]).expect("it exists");
     docker(&["rm", "--force", id.trim()]).expect("removed");
-    std::fs::remove_dir_all(start.path(".image-volumes")).expect("removed");
+    std::fs::remove_dir_all(start.path("../image-volumes")).expect("removed");
     let name = format!("--name={}", name.trim());
     let data = format!("--volume={0}:{0}", start.request.data);
     docker(&[
