@@ -220,6 +220,56 @@ class WithoutHosts(ConsoleTest):
         self.expect("Not placed yet")
 
 
+class Zones(ConsoleTest):
+    @classmethod
+    def prepare(cls) -> None:
+        cls.cluster.start(3, 1, *OPEN)
+        for controller, zone in zip(cls.cluster.controllers, "aab"):
+            controller.stop()
+            controller.arguments.append(f"--set=node.zone={zone}")
+            controller.start()
+
+    def test_nodes_are_grouped_by_zone_with_what_may_fail(self) -> None:
+        self.open("/cluster")
+        self.expect("The cluster survives the loss of any 1 node.")
+        self.expect_row("Zone a", "cannot be lost")
+        self.expect_row("Zone b", "may fail")
+
+
+class Application(ConsoleTest):
+    @classmethod
+    def prepare(cls) -> None:
+        cls.cluster.start(1, 1, *OPEN)
+        cls.cluster.add_host("host-1", f"--docker={cls.cluster.dir}/stopped.sock")
+        cls.cluster.apply(sleeper("worker", instances=1))
+        cls.cluster.apply('name = "report"\ncommand = ["true"]\ntask.schedule = "0 3 29 2 *"')
+        cls.cluster.apply('name = "front"\nimage = "front:1.4"')
+        cls.cluster.output("task", "run", "report", "--wait")
+
+    def test_every_link_leads_to_a_sound_page(self) -> None:
+        self.assertIn("/report/runs", " ".join(self.crawl()))
+
+    def test_a_task_shows_its_schedule_and_runs(self) -> None:
+        self.open("/services")
+        self.browser.follow("td a", "report")
+        self.expect("0 3 29 2 *")
+        self.expect_row("1", "succeeded")
+
+    def test_an_instance_shows_its_usage(self) -> None:
+        self.open("/services/default/worker/instances")
+        self.expect_row("ready", "0.00", "iB")
+
+    def test_a_service_shows_its_image(self) -> None:
+        self.open("/services/default/front/instances")
+        self.expect("Image front:1.4")
+
+    def test_a_host_shows_that_its_engine_is_down(self) -> None:
+        self.open("/hosts")
+        self.expect_row("host-1", "driver down")
+        self.browser.follow("td a", "host-1")
+        self.expect("Driver docker takes no instances", "stopped.sock")
+
+
 class FailedService(ConsoleTest):
     @classmethod
     def prepare(cls) -> None:
