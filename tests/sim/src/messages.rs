@@ -12,13 +12,14 @@ use std::path::Path;
 
 use checker::page::Background;
 
-use crate::fault::{self, FaultInjector, FaultTarget};
+use crate::fault::{self, Fault, FaultInjector, FaultTarget};
 use crate::plan::Plan;
 use crate::run::{Report, check_history};
 use crate::trace::Trace;
 use crate::world::Violation;
 
 mod cluster;
+mod contest;
 mod fabric;
 mod load;
 mod member;
@@ -35,9 +36,15 @@ const SAFETY_MS: u64 = 600_000;
 /// The possible multipliers for the clients' think time.
 const THINK_TIME_FACTORS: &[u64] = &[20, 50, 100];
 
+fn fault_kinds() -> Vec<Box<dyn Fault<Cluster>>> {
+    let mut kinds = fault::host_faults();
+    kinds.push(Box::new(contest::Contest));
+    kinds
+}
+
 /// Returns the names of the faults that this tier supports.
 pub fn faults() -> Vec<&'static str> {
-    fault::names(&fault::host_faults::<Cluster>())
+    fault::names(&fault_kinds())
 }
 
 /// Derives this tier's plan from a seed.
@@ -72,7 +79,7 @@ async fn simulate(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Repo
         cluster.start_worker(registers.clone());
     }
     cluster.start_moves();
-    let mut faults = FaultInjector::new(&cluster, fault::host_faults());
+    let mut faults = FaultInjector::new(&cluster, fault_kinds());
     let end = cluster.now_ms() + cluster.plan().safety_ms;
     while cluster.now_ms() < end {
         faults.tick(&mut cluster);

@@ -73,11 +73,13 @@ impl Members {
 pub struct Cluster {
     /// The leaders observed so far.
     pub leaders: Leaders,
+    /// The nodes.
+    pub members: Arc<Members>,
+    /// The network between them.
+    pub fabric: Arc<Fabric>,
     plan: Plan,
     trace: Trace,
     started: Instant,
-    members: Arc<Members>,
-    fabric: Arc<Fabric>,
     activity: Arc<Notify>,
     invariants: Vec<Box<dyn Invariant>>,
     changes: ChangeDetector,

@@ -156,6 +156,12 @@ fn raft_only_tier_is_deterministic_and_passes() {
 }
 
 #[test]
+fn two_leaders_of_one_term_commit_the_same_entries() {
+    // This seed finds the injected bug `hint-by-term`.
+    assert!(check(&["--messages", "--seed", "7"]).contains("\"contest\":"));
+}
+
+#[test]
 fn different_seeds_give_different_runs() {
     let stdout = |seed| sim(&["--seed", seed, "--faults", "kill", "--workloads", "set"]).stdout;
     assert_ne!(stdout("1"), stdout("2"));
