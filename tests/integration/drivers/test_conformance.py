@@ -17,6 +17,7 @@ import termios
 import threading
 import time
 import unittest
+from pathlib import Path
 
 import hosts
 from clusters import Machine
@@ -149,6 +150,24 @@ class Promises:
         hungry = "exec awk 'BEGIN { s = \"x\"; while (1) s = s s }'"
         checked(self.attempt("hungry", script(hungry) + 'limits.memory = "48MiB"'))
         self.await_text("out of memory", "service", "describe", "hungry")
+
+    @differs(
+        "The memory limit ends all its processes at once",
+        container="The others keep running",
+        pod="With cgroup v1, the others keep running",
+    )
+    def test_the_memory_limit_ends_it_for_a_child(self):
+        if self.driver == "pod" and Path("/sys/fs/cgroup/cgroup.controllers").exists():
+            self.skipTest("the kubelet kills all processes with cgroup v2")
+        hungry = "awk 'BEGIN { s = \"x\"; while (1) s = s s }'; sleep 10; echo survived"
+        self.attempt("parent", script(f"{hungry}\n{IDLE}") + 'limits.memory = "48MiB"\nrestart.max = 1')
+
+        def outcome() -> list[str]:
+            shown = self.network.output("service", "describe", "parent")
+            shown += self.network.output("service", "logs", "parent")
+            return re.findall("out of memory|survived$", shown, re.MULTILINE)[:1]
+
+        self.assertEqual(until("it has ended or survived", outcome), ["out of memory"])
 
     def test_setup_fills_the_shared_directory(self):
         self.apply("prepared", script(f"cat $HOLDFAST_SHARED/made\n{IDLE}") + 'setup = "echo by setup >made"')
