@@ -15,16 +15,32 @@ from store import StoreTest, request_json
 # A busy machine can meet the conditions of these alerts, though not for long enough to fire them.
 LOAD_DEPENDENT = {"HoldfastWritesSlow", "HoldfastDiskSlow", "HoldfastDiskSpaceLow"}
 VARIABLES = {"$cluster": "main", "$__rate_interval": "1m"}
-# The smallest service that has a primary, backups and an archive.
-DATABASE = """
+# The smallest service that has a primary, backups, drills, an archive and metrics.
+METRICS = """connections=1 max_connections=9 volume_bytes=1 max_volume_bytes=9 memory_bytes=1 max_memory_bytes=9 \
+transaction_id_age=1 retained_wal_bytes=1"""
+DATABASE = f"""
 name = "db"
+backup = {{ every = "1h", drill_every = 100 }}
 [components.db]
 command = 'mkdir -p $HOLDFAST_SPOOL; touch $HOLDFAST_SPOOL/1; exec sleep infinity'
-ports = { sql = 0 }
-volume = {}
-roles = { election = "self", probe = "echo role=primary position=1" }
-hooks = { dump = 'echo data >$HOLDFAST_BACKUP_FILE; echo archive_from=1', load = "true" }
-archive = {}
+ports.sql = 0
+volume = {{}}
+instances = 2
+roles.election = "self"
+roles.acks = 1
+roles.probe = '''
+if [ $HOLDFAST_ORDINAL = 0 ]; then echo role=primary position=1
+else echo role=replica position=1 upstream=$HOLDFAST_PEERS linked=true; fi
+'''
+hooks.dump = "echo data >$HOLDFAST_BACKUP_FILE; echo archive_from=1"
+hooks.load = "true"
+hooks.metrics = "echo {METRICS}"
+archive = {{}}
+"""
+TASK = """
+name = "report"
+command = ["true"]
+task = {}
 """
 APPLICATION = """
 name = "cart"
@@ -111,7 +127,9 @@ class PrometheusTest(StoreTest):
     def check_rules(self):
         """Every rule can be evaluated and selects series that exist, and the healthy cluster meets none."""
         self.sandbox.output("service", "apply", self.sandbox.write("cart.toml", APPLICATION))
-        self.wait("the application has series", lambda: self.query("holdfast_entity_backlog_ratio"))
+        self.sandbox.output("service", "apply", self.sandbox.write("report.toml", TASK))
+        for name in ["entity_backlog_ratio", "task_failed", "service_member_metric", "service_drill_failed"]:
+            self.wait(f"{name} has series", lambda name=name: self.query(f"holdfast_{name}"))
         rules = [rule for group in self.api("rules")["groups"] for rule in group["rules"]]
         self.assertEqual({rule["health"] for rule in rules}, {"ok"})
         for rule in rules:

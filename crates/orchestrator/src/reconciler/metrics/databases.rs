@@ -6,6 +6,7 @@ use node::{Core, MetricsPage};
 use proto::v1;
 use service_machine::drill::DrillHistory;
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
+use service_machine::workload::Election;
 use service_machine::{Desired, Group, Instance, InstanceState, OperationState, ServiceRecords, read};
 
 use crate::reconciler::hosts::Hosts;
@@ -235,14 +236,14 @@ fn primary_present(database: &Database) -> Option<f64> {
 fn missing_acks(database: &Database) -> Option<f64> {
     let records = &database.records;
     let missing = |group: &Group| {
-        let acks = records
-            .part(group.version, &group.id.component)?
-            .roles
-            .as_ref()?
-            .acks;
+        let roles = records.part(group.version, &group.id.component)?.roles.as_ref()?;
         let is_acknowledging = |member: &&v1::MemberInfo| {
             let id = member.instance.as_ref().map_or(0, |instance| instance.id);
-            let is_replica = group.replication.replicas().any(|replica| replica.instance == id);
+            let is_replica = match roles.election() {
+                Election::Holdfast => group.replication.replicas().any(|replica| replica.instance == id),
+                // Such a group keeps no list of members.
+                Election::Instances => id != group.replication.primary,
+            };
             let is_up = records.instance(id).is_some_and(|instance| {
                 !instance.presumed_ready
                     && instance.state().should_run()
@@ -252,7 +253,7 @@ fn missing_acks(database: &Database) -> Option<f64> {
         };
         let linked = database.members.iter().filter(is_acknowledging).count();
         let is_serving = group.stage() == Stage::Active && group.replication.phase() == RolePhase::Serving;
-        (acks > 0 && is_serving).then_some((acks as usize).saturating_sub(linked))
+        (roles.acks > 0 && is_serving).then_some((roles.acks as usize).saturating_sub(linked))
     };
     Some(records.groups.values().filter_map(missing).max()? as f64)
 }
