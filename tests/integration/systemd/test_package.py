@@ -70,11 +70,11 @@ class PackageTest(unittest.TestCase):
         until(f"{name} is applied", lambda: cls.guest.output("service", "apply", file))
 
     @classmethod
-    def web_pid(cls) -> int:
-        """Asks the instance of `web` through the load balancer."""
+    def web_pid(cls, host: str = "web") -> int:
+        """Asks an instance of `WEB` through a load balancer."""
 
         def ask() -> int:
-            request = r"printf 'GET / HTTP/1.0\r\nHost: web\r\n\r\n' >&3; timeout 30 cat <&3"
+            request = rf"printf 'GET / HTTP/1.0\r\nHost: {host}\r\n\r\n' >&3; timeout 30 cat <&3"
             response = cls.guest.shell(f"exec 3<>/dev/tcp/127.0.0.1/80; {request}")
             assert response.split()[1:2] == ["200"], response
             return int(response.split()[-1])
@@ -209,6 +209,17 @@ class PackageTest(unittest.TestCase):
         self.guest.shell(f"[ -w {controller}/var/lib/holdfast ]; [ -w {controller}/srv ]")
         self.guest.shell(f"[ -w {balancer}/var/lib/holdfast-lb/web ]; [ ! -w {balancer}/srv ]")
         self.guest.shell(f"[ ! -e {balancer}/var/lib/holdfast/identity ]")
+
+    def test_one_unit_balances_all_services_by_host_name(self) -> None:
+        self.guest.output("namespace", "host-names", "default", "--allow", "shop.test")
+        self.deploy("shop", 'traffic.host_names = ["shop.test"]', WEB)
+        # Both kinds of unit listen on port 80.
+        self.addCleanup(self.web_pid)
+        self.addCleanup(self.guest.shell, f"systemctl stop holdfast-lb; systemctl start {BALANCER}")
+        self.guest.shell(f"systemctl stop {BALANCER}; systemctl start holdfast-lb")
+        self.assertIn(AGENT_CGROUP, self.cgroup(self.web_pid("shop.test")))
+        status = self.fields(f"/proc/{self.show('holdfast-lb', 'MainPID')}/status")
+        self.assertEqual(status["Uid"], self.guest.shell("id -u holdfast"))
 
     def test_killed_units_are_restarted(self) -> None:
         instance = self.web_pid()
