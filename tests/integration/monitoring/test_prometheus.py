@@ -16,8 +16,8 @@ from store import StoreTest, request_json
 LOAD_DEPENDENT = {"HoldfastWritesSlow", "HoldfastDiskSlow", "HoldfastDiskSpaceLow"}
 VARIABLES = {"$cluster": "main", "$__rate_interval": "1m"}
 # The smallest service that has a primary, backups, drills, an archive and metrics.
-METRICS = """connections=1 max_connections=9 volume_bytes=1 max_volume_bytes=9 memory_bytes=1 max_memory_bytes=9 \
-transaction_id_age=1 retained_wal_bytes=1"""
+METRICS = """connections=1 max_connections=9 volume_bytes=1 max_volume_bytes=9 \
+memory_bytes=1 max_memory_bytes=9 transaction_id_age=1 retained_wal_bytes=1"""
 DATABASE = f"""
 name = "db"
 backup = {{ every = "1h", drill_every = 100 }}
