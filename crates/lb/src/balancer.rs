@@ -1,4 +1,7 @@
 //! Starts and stops the parts of one service's load balancer.
+//!
+//! A task always holds as much memory as its largest call needs, and a process may have these tasks for thousands of idle services. They
+//! therefore box their calls to the controllers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -109,8 +109,8 @@ impl Proxy {
             let Some(rules) = self.table.borrow().journal.clone() else {
                 continue;
             };
-            self.journal.keep_alive().await;
-            let orphans = match self.journal.claim_orphans(&rules).await {
+            Box::pin(self.journal.keep_alive()).await;
+            let orphans = match Box::pin(self.journal.claim_orphans(&rules)).await {
                 Ok(orphans) => orphans,
                 Err(error) => {
                     tracing::debug!(%error, "failed to scan for orphaned requests");

@@ -132,7 +132,7 @@ impl Listeners {
         loop {
             let traffic = tables.borrow().traffic.clone();
             let current = rules.borrow_and_update().clone();
-            failed = self.reconcile(&traffic, &current, &failed).await;
+            failed = Box::pin(self.reconcile(&traffic, &current, &failed)).await;
             tokio::select! {
                 _ = tables.wait_for(|table| !Arc::ptr_eq(&table.traffic, &traffic)) => {}
                 Ok(()) = rules.changed() => {}

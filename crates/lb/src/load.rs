@@ -153,7 +153,7 @@ impl LoadReporter {
             if until_clock_sync == 0 && empty < MAX_EMPTY_REPORTS {
                 // Without the clock offset, reports would not align with buckets, and some would be
                 // overwritten.
-                (ahead_ms, until_clock_sync) = match self.ahead_ms().await {
+                (ahead_ms, until_clock_sync) = match Box::pin(self.ahead_ms()).await {
                     Some(ahead_ms) => (ahead_ms, REPORTS_PER_CLOCK_SYNC),
                     None => (ahead_ms, 1),
                 };
@@ -176,7 +176,7 @@ impl LoadReporter {
             };
             // Until the controllers know that it is idle, they do not scale down.
             if (empty <= MAX_EMPTY_REPORTS || !has_reported_idle)
-                && self.send(counts, in_flight, by_version.clone()).await
+                && Box::pin(self.send(counts, in_flight, by_version.clone())).await
             {
                 cursor.acknowledge(totals);
                 version_cursor.acknowledge(by_version);

@@ -56,7 +56,7 @@ impl EndpointWatcher {
         service: &ServiceName,
         last_error: &mut String,
     ) -> Result<(), holdfast_client::Error> {
-        let mut stream = client.watch_endpoints_with_unknown(service).await?;
+        let mut stream = Box::pin(client.watch_endpoints_with_unknown(service)).await?;
         // A delta is relative to the previous message of this stream, which may be older than the cache. Such
         // a stream's state is accumulated here until it has caught up.
         let mut lagging = Some(EndpointCache::default());
