@@ -160,6 +160,7 @@ part-long: test-long
 part-rustdoc: test-rustdoc
 part-chaos: test-chaos-secure test-chaos-voters test-chaos-entities test-chaos-archive test-sim-archive
 part-operations: ; $(MAKE) test-operations MODULES="test_access test_etcd_clients test_restores test_runbooks"
+part-entities: test-entities
 part-certificates: ; $(MAKE) test-operations MODULES=test_certificates
 part-programs: test-etcd-programs test-monitoring
 part-console: test-console
@@ -204,6 +205,11 @@ test-operations: test-binary ## repeat and combine renewals, restores, restarts 
 	@scripts/install-deps.sh test
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/operations \
 	python3 -m unittest $(call unittest_modules,tests/integration/operations)
+
+test-entities: test-binary ## run durable handlers under agents through updates, kills, a move and a restore: [FILTER=name]
+	@scripts/install-deps.sh test sdk
+	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat $(dir $(CARGO_TARGET_DIR))tools/python-client/bin/python \
+	-m unittest discover -v -s tests/integration/entities $(if $(FILTER),-k $(FILTER))
 
 test-etcd-programs: test-binary ## run kube-apiserver and Patroni through elections, moves and recoveries
 	@scripts/install-deps.sh integration

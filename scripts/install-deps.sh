@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|kubernetes|docker|redis|recipes|databases|monitoring|console|systemd|packages|bench|chaos|image|deny ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|docker|redis|recipes|databases|monitoring|console|sdk|systemd|packages|bench|chaos|image|deny ...
 #   build  Rust, a C++ compiler, clang, libclang, protoc and jemalloc; also downloads or compiles RocksDB once (scripts/build-rocksdb.sh)
 #   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs,
 #          ShellCheck, Python
@@ -11,6 +11,7 @@
 #   databases  MariaDB; PostgreSQL 18, Redis 8 and Valkey if micromamba is installed
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
+#   sdk    this checkout's Python client
 #   docker   the Docker Engine, a registry, and what the shop's images are built from
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
 #   packages  the tools that build the Debian package, and lintian, which checks it
@@ -421,7 +422,7 @@ main() {
             docker) need_docker ;;
             systemd) need_systemd ;;
             packages) need_packages ;;
-            deny) ;;
+            deny | sdk) ;;
             chaos) need_chaos ;;
             image) need_image ;;
             *) say "unknown group $group; expected build, test, integration, kubernetes, docker, redis, recipes, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
@@ -455,7 +456,7 @@ main() {
     [[ " $* " != *" bench "* ]] || install_newest_etcd
     [[ " $* " != *" bench "* ]] || install_ray
     [[ " $* " != *" bench "* ]] || install_from_conda temporalio-cli=1 bin temporal
-    [[ " $* " != *" console "* ]] || install_python_client
+    [[ " $* " != *" console "* && " $* " != *" sdk "* ]] || install_python_client
     [[ " $* " != *" integration "* && " $* " != *" bench "* ]] \
         || install_from_conda kubernetes-server=$kubernetes_version bin kube-apiserver kubeadm
     [[ " $* " != *" databases "* ]] || install_databases

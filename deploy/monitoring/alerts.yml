@@ -344,6 +344,13 @@ groups:
         annotations:
           summary: "The entities of {{ $labels.name }} do not keep up with their messages."
           runbook_url: docs/operating/runbooks.md#entity-backlog
+      - alert: HoldfastEntityQuota
+        expr: max by (cluster, name) (holdfast_entity_quota_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The entities of {{ $labels.name }} use {{ $value | humanizePercentage }} of their quota."
+          runbook_url: docs/operating/runbooks.md#entity-quota
       - alert: HoldfastInvocationStuck
         expr: max by (cluster, name) (holdfast_entity_invocation_delay_seconds) > 600
         for: 5m

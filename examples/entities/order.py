@@ -1,23 +1,23 @@
-"""Orders that reserve stock, charge a card and ship, and undo that if a later step fails."""
+"""Orders that reserve stock, charge a card and wait for an approval, and are undone if anything fails."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.entity import App, Context, EntityError, Rejected, durable, handler
+from holdfast.entity import App, Context, EntityError, Rejected, durable, handler, step_key
 
 app = App()
 
 
-async def charge(key: str, card: str) -> str:
+async def charge(card: str) -> str:
     """Stands for a payment provider, which charges once per idempotency key."""
     if card == "expired":
         raise Rejected("the card was declined")
-    return f"payment-{key}"
+    return f"payment-{step_key()}"
 
 
 async def refund(payment: str) -> None:
-    print(f"refunded {payment}", flush=True)
+    print(f"refunded {payment} under the key {step_key()}", flush=True)
 
 
 @app.entity("stock")
@@ -39,11 +39,11 @@ class Stock:
 class Purchase:
     item: str
     card: str
-    #: Seconds in which the buyer can cancel.
-    grace: float = 3600
+    #: Seconds in which someone must approve it.
+    deadline: float = 86_400
 
 
-@app.entity("order")
+@app.entity("order", block_when_parked=True)
 class Order:
     status = "new"
 
@@ -53,12 +53,14 @@ class Order:
         await stock.take()
         payment = None
         try:
-            payment = await ctx.run("charge", charge, ctx.id, purchase.card)
-            await ctx.sleep(purchase.grace)
+            payment = await ctx.run("charge", charge, purchase.card)
+            ctx.set_progress("awaiting approval")
+            if not await ctx.wait_for("approval", purchase.deadline):
+                raise Rejected("not approved")
             self.status = "shipped"
         except EntityError as error:
             if payment:
-                await ctx.run("refund", refund, payment)
+                await ctx.run("refund", refund, payment, attempts=100)
             await stock.put_back()
             self.status = f"undone: {error}"
         return self.status

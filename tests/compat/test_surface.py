@@ -25,9 +25,20 @@ def golden_commands():
     return [item for release in RELEASES for item in golden(f"{release}/command-line.json").items()]
 
 
+def with_member_defaults(stored):
+    """A new entity application has a longer `stop_grace`, and is ready only once it listens."""
+    for service in stored.values():
+        spec = service.get("spec", {})
+        if spec.get("entities") and not spec["external"]:
+            launch = spec["launch"]
+            launch["stop_grace_ms"] = {10_000: 40_000}.get(launch["stop_grace_ms"], launch["stop_grace_ms"])
+            launch["probe"] = launch["probe"] or {"ask": {"tcp": "entities"}}
+    return stored
+
+
 def stored_services(release):
     """Returns what a release stored for its files, but with today's default of no limit on restarts."""
-    stored = golden(f"{release}/services.json")
+    stored = with_member_defaults(golden(f"{release}/services.json"))
     for name, service in stored.items():
         if "spec" not in service:
             continue
@@ -109,7 +120,7 @@ class StaticTest(unittest.TestCase):
         self.assertEqual(differences(stored_services("7c20a0b"), actual), [])
 
     def test_recipes_and_other_files_of_a3f745fc_mean_the_same(self):
-        expected = golden("a3f745fc/services.json")
+        expected = with_member_defaults(golden("a3f745fc/services.json"))
         with Sandbox() as sandbox:
             built_in = surface.service_files(sandbox, "a3f745fc")
             exported = surface.exported_recipes(sandbox, "a3f745fc")

@@ -43,6 +43,7 @@ RUNS = {
     f"{E2E}/demo.rs::demo_fails_no_request tests/e2e/src/demo.rs": ["services/hello.toml"],
     f"{E2E}/entity_commands.rs::scaling_and_updating_the_bank_fail_no_call": ["services/bank.toml"],
     f"{E2E}/entity_examples.rs::the_bank_loses_no_transfer_when_its_member_is_killed": ["entities/bank.rs"],
+    f"{E2E}/entity_examples.rs::an_order_ships_only_if_it_is_approved_in_time": ["entities/order.rs"],
     f"{E2E}/entity_examples.rs::the_counter_keeps_its_state_across_a_graceful_stop": ["entities/counter.rs"],
     f"{E2E}/external.rs::external_controller_killed_at_each_step_acts_exactly_once": [
         "volumes.rs",

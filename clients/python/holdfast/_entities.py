@@ -51,7 +51,9 @@ class EntityMethods(Transport):
             traceparent=trace.get("traceparent"),
             tracestate=trace.get("tracestate"),
         )
-        request = pb.CallEntityRequest(namespace=namespace, name=name, call=call)
+        return self._call_entity(pb.CallEntityRequest(namespace=namespace, name=name, call=call))
+
+    def _call_entity(self, request: pb.CallEntityRequest) -> Any:
         try:
             return decode(self._unary("Entities.Call", request, pb.CallEntityResponse).payload.decode())
         except HoldfastError as error:
@@ -59,6 +61,28 @@ class EntityMethods(Transport):
             if reported not in pb.EntityErrorKind.keys():  # noqa: SIM118
                 raise
             raise error_of(ErrorKind(pb.EntityErrorKind.Value(reported)), error.message) from error
+
+    def signal_entity(
+        self,
+        name: str,
+        entity: str,
+        signal: str,
+        value: Any = None,
+        *,
+        request_id: str = "",
+        signal_id: str = "",
+        namespace: str = "default",
+    ) -> None:
+        """Gives a request, by default the entity's current or next one, a value that it waits for."""
+        call = pb.EntityCall(
+            entity=entity,
+            method=signal,
+            payload=encode(value).encode(),
+            kind=pb.CALL_SIGNAL,
+            request_id=signal_id or uuid.uuid4().hex,
+            signaled_request_id=request_id,
+        )
+        self._call_entity(pb.CallEntityRequest(namespace=namespace, name=name, call=call))
 
     def get_application(self, name: str, *, namespace: str = "default") -> pb.Application:
         """Returns the members and the owners of the shards."""
@@ -92,6 +116,13 @@ class EntityMethods(Transport):
             if not page.next:
                 return
             request.after = page.next
+
+    def list_finished_invocations(
+        self, name: str, prefix: str = "", *, namespace: str = "default"
+    ) -> list[pb.FinishedInvocation]:
+        """Returns the invocations that have ended last, the latest first."""
+        request = pb.ListEntitiesRequest(namespace=namespace, name=name, prefix=prefix, finished=True)
+        return list(self._unary("Entities.List", request, pb.ListEntitiesResponse).finished)
 
     def get_entity(self, name: str, entity: str, *, namespace: str = "default") -> pb.EntityInfo:
         """Returns an entity's committed state, messages and timers, without activating it."""
@@ -177,3 +208,7 @@ class EntityMethods(Transport):
     def scan_entities(self, request: store.ScanEntitiesRequest) -> store.ScanEntitiesResponse:
         """Lists a member's entities that need to be activated without a call."""
         return self._unary("EntityStore.Scan", request, store.ScanEntitiesResponse)
+
+    def check_replay(self, request: store.CheckReplayRequest) -> store.CheckReplayResponse:
+        """Returns a page of the journals that new code must be able to replay, or records the verdict."""
+        return self._unary("EntityStore.CheckReplay", request, store.CheckReplayResponse)

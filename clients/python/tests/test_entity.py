@@ -7,6 +7,7 @@ import asyncio
 import logging
 import os
 import pathlib
+import random
 import signal
 import subprocess
 import sys
@@ -30,8 +31,10 @@ from holdfast.entity import (
     Rejected,
     Supervision,
     TestKit,
+    TimedOut,
     durable,
     handler,
+    step_key,
 )
 from holdfast.v1 import entities_pb2
 from holdfast.v1 import services_pb2 as pb
@@ -143,6 +146,87 @@ class Saga:
             return str(error)
 
 
+class Declined(Rejected):
+    def __init__(self, code):
+        super().__init__(f"declined with {code}")
+        self.code = code
+
+
+def decline():
+    raise Declined(51)
+
+
+def try_with_key(result):
+    tries.append(step_key())
+    if result == "fail":
+        raise ConnectionError("no answer")
+    return object()
+
+
+@app.entity("flow")
+class Flow:
+    @durable
+    async def vote(self, ctx, timeout):
+        """Collects votes until the poll is closed. The wait that loses is abandoned."""
+        votes = []
+        while True:
+            ctx.set_progress(votes)
+            vote, close = (asyncio.ensure_future(ctx.wait_for(name, timeout)) for name in ("vote", "close"))
+            try:
+                await asyncio.wait([vote, close], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                has_vote = not vote.cancel()
+                close.cancel()
+            if not has_vote:
+                return votes
+            votes.append(vote.result())
+
+    @durable
+    async def charge(self, ctx):
+        await ctx.run("charge", decline)
+
+    @durable
+    async def catch(self, ctx):
+        try:
+            await ctx.call(f"flow/{ctx.id}-callee", "charge")
+        except Declined as error:
+            await ctx.sleep(1.2)
+            return error.code
+
+    @durable
+    async def attempt(self, ctx, result):
+        with suppress(EntityError):
+            await ctx.run("try", try_with_key, result, attempts=2)
+
+    @durable
+    async def impatient(self, ctx):
+        await ctx.run("wait", asyncio.Event().wait, attempts=1, timeout=0.1)
+
+    @durable
+    async def persist(self, ctx):
+        with suppress(Declined):
+            await ctx.run("optional", decline)
+        ctx.allow_cancel()
+        while True:
+            ctx.set_progress("working")
+            await ctx.run("work", asyncio.sleep, 0.05)
+
+    @durable
+    async def gamble(self, ctx):
+        await ctx.run("bet", abs, random.random())
+        await ctx.sleep(1.2)
+
+    @durable
+    async def race(self, ctx):
+        branches = [asyncio.ensure_future(step) for step in (ctx.sleep(3600), ctx.call("saga/a", "share"))]
+        try:
+            await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+            return [branch.done() for branch in branches]
+        finally:
+            for branch in branches:
+                branch.cancel()
+
+
 app.entity("p")(Probe)
 app.entity("brief", expire_after=1)(Probe)
 app.entity("root", supervision=Supervision.escalate())(Probe)
@@ -228,6 +312,68 @@ class Scenarios:
 
     async def test_concurrent_branches_get_their_own_results(self):
         self.assertEqual(await self.entities.call("saga/a", "share"), [0.5, 0])
+
+    async def wait_progress(self, entity, expected):
+        async def reached():
+            with suppress(EntityError):
+                return await self.entities.progress(entity, "r") == expected
+
+        await until(reached)
+
+    async def test_each_signal_reaches_one_wait(self):
+        voting = asyncio.ensure_future(self.entities.call("flow/a", "vote", request_id="r"))
+        await self.wait_progress("flow/a", [])
+        for vote in (1, 1, 2, 3):
+            await self.entities.signal("flow/a", "vote", vote, request_id="r", signal_id=f"vote-{vote}")
+        await self.wait_progress("flow/a", [1, 2, 3])
+        await self.entities.signal("flow/a", "close")
+        self.assertEqual(await voting, [1, 2, 3])
+        await self.assert_fails(ErrorKind.INVALID, self.entities.signal("flow/a", "vote", 4))
+
+    async def test_a_wait_times_out(self):
+        await self.entities.send("flow/a", "vote", 1, request_id="r")
+        await self.pass_time()
+        with self.assertRaises(TimedOut):
+            await self.entities.result("flow/a", "r")
+
+    async def test_a_subclass_of_rejected_is_caught_as_itself(self):
+        self.assertEqual(await self.entities.call("flow/a", "catch"), 51)
+        with self.assertRaisesRegex(Declined, "^declined with 51$"):
+            await self.entities.call("flow/a", "charge")
+
+    async def test_a_step_has_its_own_attempts_timeout_and_key(self):
+        tries.clear()
+        for result in ("fail", "no JSON"):
+            await self.entities.call("flow/a", "attempt", result)
+        self.assertEqual([tries.count(key) for key in tries], [2, 2, 1])
+        await self.assert_fails(ErrorKind.FAILED, self.entities.call("flow/a", "impatient"), "timed out")
+
+    async def test_a_handler_that_has_dealt_with_an_error_is_cancelled(self):
+        working = asyncio.ensure_future(self.entities.call("flow/a", "persist", request_id="r"))
+        await self.wait_progress("flow/a", "working")
+        await self.entities.cancel("flow/a", "r")
+        with self.assertRaises(Cancelled):
+            await working
+
+    async def test_a_call_learns_that_its_arguments_have_changed(self):
+        with self.assertRaisesRegex(
+            EntityError, 'park.*the arguments of the step "bet" have changed'
+        ) as caught:
+            await self.entities.call("flow/a", "gamble")
+        self.assertNotIn("timed out", str(caught.exception))
+
+    async def test_a_short_callee_is_faster_than_a_long_sleep(self):
+        self.assertEqual(await self.entities.call("flow/a", "race"), [False, True])
+
+    async def test_descendants_stop_with_their_parent_and_a_deletion_is_reported_late(self):
+        await self.act("p/root", "spawn", "p/parent", "resume")
+        await self.act("p/parent", "spawn", "p/child", "resume")
+        await self.act("p/root", "stop", "p/parent")
+        await self.assert_fails(ErrorKind.STOPPED, self.entities.call("p/child", "add", 1), "its parent")
+        await self.act("p/root", "resume", "p/parent")
+        await self.act("p/child", "delete")
+        await self.act("p/root", "watch", "p/child")
+        await self.expect("p/root", "log", ["terminated p/child"])
 
     async def test_a_pending_message_is_cancelled(self):
         await self.entities.send("p/a", "add", 1, delay=3600, request_id="r")
@@ -350,10 +496,16 @@ class KitTest(Scenarios, unittest.IsolatedAsyncioTestCase):
 
     async def test_order_example(self):
         async with TestKit(order.app) as kit:
-            place = [
-                kit.ref(order.Order, card).place(order.Purchase("tea", card)) for card in ("valid", "expired")
-            ]
-            self.assertEqual(await asyncio.gather(*place), ["shipped", "undone: the card was declined"])
+            cards = {"approved": "valid", "forgotten": "valid", "declined": "expired"}
+            for name, card in cards.items():
+                await kit.send(f"order/{name}", "place", order.Purchase("tea", card), request_id="r")
+            await kit.deliver()
+            await kit.signal("order/approved", "approval", True)
+            await kit.advance(86_400)
+            self.assertEqual(
+                [await kit.result(f"order/{name}", "r") for name in cards],
+                ["shipped", "undone: no signal arrived in time", "undone: the card was declined"],
+            )
             self.assertEqual(await kit.state("stock/tea"), {"count": 9})
 
     async def test_mistakes_are_reported_early(self):
@@ -498,7 +650,12 @@ class ProcessTest(ClusterCase):
         await self.entities.cancel("order/1", "r")
         self.spawn(EXAMPLES / "order.py")
         self.assertEqual(await self.entities.result("order/1", "r"), "undone: the request was cancelled")
-        self.assertEqual(self.client.get_entity(self.name, "stock/tea").state, b'{"count":10}')
+        await self.entities.send("order/2", "place", order.Purchase("tea", "valid"), request_id="r")
+        await asyncio.to_thread(self.client.signal_entity, self.name, "order/2", "approval", True)
+        self.assertEqual(await self.entities.result("order/2", "r"), "shipped")
+        self.assertEqual(self.client.get_entity(self.name, "stock/tea").state, b'{"count":9}')
+        finished = self.client.list_finished_invocations(self.name)
+        self.assertEqual([invocation.entity for invocation in finished], ["order/2", "order/1"])
 
     async def test_a_message_that_kills_its_member_is_parked_and_no_other(self):
         for number in range(8):

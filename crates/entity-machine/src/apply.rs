@@ -2,11 +2,13 @@
 //! [`manage`] the operators'.
 
 mod cancellation;
+mod cascade;
 mod commit;
 mod edit;
 mod invocation;
 mod mailbox;
 mod manage;
+mod signals;
 mod supervision;
 pub(crate) mod validation;
 
@@ -35,7 +37,10 @@ struct Store<'c, 'v> {
     space: Space,
     /// Written back when the command has succeeded.
     usage: Usage,
+    /// The quota of its key space, which applies unless it has one of its own.
     quota_bytes: u64,
+    /// See [`EntityCommand::has_signals`].
+    has_signals: bool,
 }
 
 /// Handles `Entity`.
@@ -48,6 +53,7 @@ pub(crate) fn apply(
     let mut store = Store {
         quota_bytes: context.metadata(space)?.quota_bytes(),
         usage: usage.clone(),
+        has_signals: command.has_signals,
         context,
         space,
     };
@@ -65,7 +71,11 @@ pub(crate) fn apply(
         EntityChange::Import(import) => store.import(import)?,
         EntityChange::Send(update) => result = CommandResult::Entities(encode(&store.send(update)?)),
         EntityChange::Cancel(cancel) => result = CommandResult::Entities(encode(&store.cancel(cancel)?)),
+        EntityChange::Replayed(verdict) => {
+            store.usage.failed_replay = Some(verdict.clone()).filter(|verdict| !verdict.mismatch.is_empty());
+        }
     }
+    store.cascade()?;
     if store.usage != usage {
         store.put(key::single(space, Kind::EntityUsage), &store.usage)?;
     }
@@ -95,6 +105,7 @@ impl Store<'_, '_> {
         }
         self.usage.max_backlog_bytes = options.max_backlog_bytes;
         self.usage.request_retention_ms = options.request_retention_ms;
+        self.usage.quota_bytes = options.quota_bytes;
         Ok(())
     }
 
@@ -220,6 +231,8 @@ impl Store<'_, '_> {
             return Err(refusal(RefusalKind::Stale, text).into());
         }
         let clock_ms = self.context.clock_ms();
+        self.usage.request_retention_ms = self.usage.request_retention_ms.max(import.request_retention_ms);
+        self.usage.importing = true;
         let mut edit = Edit::new(self);
         for named in &import.entities {
             types::entity::split(&named.name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
@@ -247,11 +260,16 @@ impl Store<'_, '_> {
                 types::entity::split(name).map_err(|text| refusal(RefusalKind::Invalid, text))?;
                 message.rebase(0, clock_ms);
                 edit.enqueue(name, message)?;
+            } else if let Some((response, hash)) = record.response.clone().zip(family_key.last_chunk()) {
+                edit.restore_response(*hash, response);
             }
         }
         edit.write()?;
         self.usage.sequence = self.usage.sequence.max(import.sequence);
         self.usage.schemas.clone_from(&import.schemas);
+        let mut invocations = import.entities.iter().flat_map(|named| named.record.unfinished());
+        self.usage.has_signals |=
+            invocations.any(|message| message.invocation.as_ref().is_some_and(|open| open.has_signals));
         self.usage.import_steps += 1;
         self.usage.importing = !import.is_last;
         Ok(())

@@ -9,12 +9,17 @@ use super::{Member, Message, NamedEntity, State, Step, StepRef, Supervision};
 use machine::command::Body;
 use machine::guard::Initiator;
 use machine::record::encode;
+use types::ClusterVersion;
+use types::epoch::SIGNALS_SINCE;
 
 /// A change to the entities of a service. It is never proposed in a session.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityCommand {
-    #[prost(oneof = "EntityChange", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "EntityChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<EntityChange>,
+    /// Whether it is applied by the rules of [`SIGNALS_SINCE`]. Without this, it must have none of that version's fields.
+    #[prost(bool, tag = "15")]
+    pub has_signals: bool,
 }
 
 /// The kinds of [`EntityCommand`]. Only a commit, a send and a cancellation have a result other than `Empty`.
@@ -46,12 +51,30 @@ pub enum EntityChange {
     /// Removes pending messages, or ends an invocation. The result is a [`CancelResult`].
     #[prost(message, tag = "8")]
     Cancel(Cancel),
+    /// Records the verdict of a replay check.
+    #[prost(message, tag = "9")]
+    Replayed(ReplayVerdict),
 }
 
-impl From<EntityChange> for Body {
-    fn from(change: EntityChange) -> Body {
-        Body::Entity(encode(&EntityCommand { change: Some(change) }))
+impl EntityChange {
+    /// Returns the command for a cluster at `version`.
+    pub fn at(self, version: ClusterVersion) -> Body {
+        Body::Entity(encode(&EntityCommand {
+            change: Some(self),
+            has_signals: version >= SIGNALS_SINCE,
+        }))
     }
+}
+
+/// See [`EntityChange::Replayed`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ReplayVerdict {
+    /// The version of the service whose code was checked.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// Empty if it has replayed all journals.
+    #[prost(string, tag = "2")]
+    pub mismatch: String,
 }
 
 /// See [`EntityChange::Heartbeat`].
@@ -149,6 +172,10 @@ pub struct InvocationUpdate {
     pub response: Option<Bytes>,
     #[prost(string, tag = "7")]
     pub park: String,
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub progress: Option<Bytes>,
+    #[prost(bool, tag = "9")]
+    pub blocks: bool,
 }
 
 /// The request of a new invocation.
@@ -172,6 +199,10 @@ pub struct InvocationStart {
     pub handler_id: String,
     #[prost(bool, tag = "8")]
     pub is_durable: bool,
+    #[prost(bool, tag = "9")]
+    pub is_keyed: bool,
+    #[prost(bool, tag = "10")]
+    pub is_suspect: bool,
 }
 
 /// The response to a request id.
@@ -206,6 +237,8 @@ pub struct Action {
     pub supervision: Option<Supervision>,
     #[prost(string, tag = "8")]
     pub request_id: String,
+    #[prost(string, tag = "9")]
+    pub handler_id: String,
 }
 
 /// The kinds of [`Action`].
@@ -219,6 +252,7 @@ pub enum ActionKind {
     Unwatch = 4,
     Stop = 5,
     Resume = 6,
+    Signal = 7,
 }
 
 /// The failure of a handler.
@@ -231,6 +265,10 @@ pub struct Failure {
     pub error: String,
     #[prost(uint32, tag = "3")]
     pub max_attempts: u32,
+    #[prost(string, tag = "4")]
+    pub handler_id: String,
+    #[prost(bool, tag = "5")]
+    pub blocks: bool,
 }
 
 /// The result of a [`Commit`].
@@ -334,6 +372,9 @@ pub struct CancelResult {
     /// Where the search through the overflow continues. Empty at its end.
     #[prost(bytes = "bytes", tag = "3")]
     pub next: Bytes,
+    /// Whether it may be compensating, so that the request waits for a step that allows it.
+    #[prost(bool, tag = "4")]
+    pub is_deferred: bool,
 }
 
 /// The kinds of [`Manage`].
@@ -364,12 +405,15 @@ pub struct Import {
     /// Whether this is the last step.
     #[prost(bool, tag = "5")]
     pub is_last: bool,
-    /// Steps and overflowing messages, which follow all entities.
+    /// Responses, steps and overflowing messages, which follow all entities.
     #[prost(message, repeated, tag = "6")]
     pub records: Vec<ImportedRecord>,
+    /// With responses, [`super::Usage::request_retention_ms`] of the source.
+    #[prost(uint64, tag = "7")]
+    pub request_retention_ms: u64,
 }
 
-/// A step or an overflowing message in an [`Import`].
+/// A response, a step or an overflowing message in an [`Import`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ImportedRecord {
     /// Its key in the source, from the kind on.
@@ -379,4 +423,6 @@ pub struct ImportedRecord {
     pub step: Option<Step>,
     #[prost(message, optional, tag = "3")]
     pub message: Option<Message>,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub response: Option<Bytes>,
 }

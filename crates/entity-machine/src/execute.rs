@@ -7,8 +7,8 @@ use types::injected_bug::{self, InjectedBug};
 
 use super::keys::{self, Index};
 use super::{
-    Application, Entity, EntityQuery, EntityQueryKind, EntityQueryResult, List, Load, LoadOne, Loaded,
-    NamedEntity, Scan, Usage, Wake, read,
+    Application, Entity, EntityQuery, EntityQueryKind, EntityQueryResult, Invocation, List, Load, LoadOne,
+    Loaded, Message, NamedEntity, OpenJournals, Scan, Usage, Wake, read,
 };
 use crate::responses::Lookup;
 use machine::apply::{CommandError, refusal};
@@ -66,7 +66,12 @@ pub(crate) fn execute(
             result.options = read::options(view, space, service.version)?;
             result.members = read::members(view, space)?;
             result.usage = read::usage(view, space)?;
+            result.quota_bytes = read::quota_bytes(view, space, &result.usage)?;
         }
+        Some(EntityQueryKind::List(list)) if list.finished => {
+            result.finished = crate::history::list(view, space, &list.prefix)?;
+        }
+        Some(EntityQueryKind::Journals(wanted)) => reader.open_journals(wanted, &mut result)?,
         Some(EntityQueryKind::List(list)) => reader.list(list, &mut result)?,
         Some(EntityQueryKind::Get(name)) => reader.get(name, &mut result)?,
         Some(EntityQueryKind::Result(request)) => {
@@ -82,6 +87,9 @@ pub(crate) fn execute(
             let (state, outcome) = progress.ok_or_else(|| refusal(RefusalKind::NotFound, unknown()))?;
             result.request_state = state as i32;
             result.outcome = Some(outcome);
+            let request = entity.unfinished().find(|message| message.request_id == *id);
+            let open = request.and_then(|message| message.invocation.as_ref());
+            result.progress = open.map(|open| open.progress.clone()).unwrap_or_default();
             return Ok(result);
         }
         None => return Err(refusal(RefusalKind::Invalid, "unknown entity query").into()),
@@ -136,6 +144,56 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Whether an update is trying the code of this version of the service.
+    fn is_on_trial(&self, version: u64) -> Result<bool, ViewError> {
+        let records = service_machine::read::service_records(self.view, self.space)?;
+        Ok(records.is_some_and(|records| {
+            let stable = records.service.status.last_good;
+            stable != 0 && version > stable && !records.is_proven()
+        }))
+    }
+
+    fn open_journals(&self, wanted: &OpenJournals, result: &mut EntityQueryResult) -> Result<(), ViewError> {
+        if wanted.version != 0 && !self.is_on_trial(wanted.version)? {
+            return Ok(());
+        }
+        let at = |name: &[u8]| keys::index(self.space, Index::Running, 0, name);
+        let mut bytes = 0;
+        read::visit(self.view, &at(wanted.first.as_bytes()), &at(&[0xff]), |key, _| {
+            let (_, name) = keys::split_index(key)?;
+            result.next = Bytes::copy_from_slice(name.as_bytes());
+            if bytes > PART_BYTES || result.entities.len() >= PAGE_ENTITIES {
+                return Ok(false);
+            }
+            let Entity { state, running, .. } =
+                read::entity(self.view, self.space, name)?.unwrap_or_default();
+            let id = running.as_ref().map_or(0, |running| running.id);
+            let first_step = if name == wanted.first {
+                wanted.first_step
+            } else {
+                0
+            };
+            let journal = read::journal(self.view, self.space, id, first_step, PART_BYTES)?;
+            let named = NamedEntity::new(
+                name,
+                Entity {
+                    state,
+                    running,
+                    ..Entity::default()
+                },
+            );
+            bytes += named.encoded_len() + journal.encoded_len();
+            let is_complete = journal.next_page == 0;
+            if is_complete {
+                result.next.clear();
+            }
+            result.entities.push(named);
+            result.journals.push(journal);
+            Ok(is_complete)
+        })
+        .map(drop)
+    }
+
     fn load(&self, load: &Load, usage: &Usage) -> Result<Vec<Loaded>, CommandError> {
         let count = load.entities.len();
         if count > ENTITY_BATCH {
@@ -171,6 +229,7 @@ impl Reader<'_> {
         let is_due = request.messages && wake_in_ms == Some(0);
         let responses = self.first_responses(request, &entity, usage)?;
         let is_free = entity.running.is_none();
+        let blocker = entity.blocker().map(as_waiting);
         let due = entity.messages.into_iter();
         let due = due.take_while(|message| is_due && is_free && message.due_ms <= self.clock_ms);
         let mut loaded = Loaded {
@@ -185,9 +244,16 @@ impl Reader<'_> {
             responses,
             ..Loaded::default()
         };
-        match entity.running {
+        let is_known = |running: &Message| {
+            request.journals && (request.signals || running.invocation.iter().all(|open| !open.has_signals))
+        };
+        let running = entity.running.map(|running| Message {
+            blocks: false,
+            ..running
+        });
+        match running.or(blocker) {
             None => {}
-            Some(_) if !request.journals => {
+            Some(running) if !is_known(&running) => {
                 loaded.suspended_ms = UNSUPPORTED_SUSPENSION_MS;
                 loaded.wake_in_ms = None;
             }
@@ -298,6 +364,21 @@ impl Reader<'_> {
     }
 }
 
+/// Presents a parked message as an invocation that waits, for which members of every version turn callers away.
+fn as_waiting(parked: &Message) -> Message {
+    Message {
+        id: parked.id,
+        method: parked.method.clone(),
+        error: parked.error.clone(),
+        blocks: true,
+        invocation: Some(Box::new(Invocation {
+            is_waiting: true,
+            ..Invocation::default()
+        })),
+        ..Message::default()
+    }
+}
+
 fn page_size(limit: u32) -> usize {
     match limit as usize {
         0 => PAGE_ENTITIES,
@@ -309,6 +390,7 @@ fn summarize(name: &str, record: Entity) -> NamedEntity {
     let mut summary = NamedEntity::new(name, record);
     let record = &mut summary.record;
     record.messages.clear();
+    record.signals.clear();
     let payloads = record
         .parked
         .iter_mut()

@@ -25,6 +25,7 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         parked: 0,
         invocations: 0,
         backlog_bytes: 0,
+        cascades: 0,
         ..usage.clone()
     };
     let mut derived = BTreeSet::new();
@@ -38,6 +39,7 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         counted.messages += entity.pending();
         counted.parked += entity.parked.len() as u64;
         counted.invocations += u64::from(entity.running.is_some());
+        counted.cascades += u64::from(entity.cascade.is_some());
         counted.backlog_bytes += entity.backlog_bytes;
         derived.extend(
             entity
@@ -61,6 +63,9 @@ pub(super) fn check(view: &dyn View, space: Space, violations: &mut Violations) 
         violations.require(key >= usage.swept, || {
             format!("{space:?}: a response was not swept")
         });
+    }
+    for (key, value) in family(view, space, Kind::EntityHistory)? {
+        counted.bytes += (PREFIX_BYTES + key.len() + value.len()) as u64;
     }
     let mut stored_journals: BTreeSet<u64> = BTreeSet::new();
     for (key, value) in family(view, space, Kind::EntityStep)? {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::Outcome;
+use crate::record::MESSAGE_OVERHEAD_BYTES;
 
 /// The part of a [`crate::Message`] that makes it an invocation. Its steps are records of their own.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -54,6 +55,54 @@ pub struct Invocation {
     /// Its `next_step` when it was cancelled. A sleep before that is cancelled even if another step was first.
     #[prost(uint32, tag = "18")]
     pub cancelled_before: u32,
+    /// See `InvocationStart.keyed` in `entity_store.proto`.
+    #[prost(bool, tag = "19")]
+    pub is_keyed: bool,
+    /// Whether it has waited for a signal or has a patch, which older members cannot replay.
+    #[prost(bool, tag = "20")]
+    pub has_signals: bool,
+    /// The names of the signals among `awaited`.
+    #[prost(string, repeated, tag = "21")]
+    pub awaited_signals: Vec<String>,
+    /// What its handler has published.
+    #[prost(bytes = "bytes", tag = "22")]
+    pub progress: Bytes,
+    /// Whether a step has failed for the journal's limit. The following ones use its reserve.
+    #[prost(bool, tag = "23")]
+    pub is_full: bool,
+    /// Whether its last step could not be cancelled.
+    #[prost(bool, tag = "24")]
+    pub is_shielded: bool,
+}
+
+impl Invocation {
+    /// Ends its suspension.
+    pub(crate) fn stop_waiting(&mut self) {
+        self.is_waiting = false;
+        self.awaited.clear();
+        self.awaited_signals.clear();
+    }
+}
+
+/// A value for a request, which one of its waits takes.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Signal {
+    /// The id of the message or the invocation.
+    #[prost(uint64, tag = "1")]
+    pub message: u64,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub payload: Bytes,
+    #[prost(uint64, tag = "4")]
+    pub arrived_ms: u64,
+}
+
+impl Signal {
+    /// What it counts in the backlog.
+    pub(crate) fn size(&self) -> u64 {
+        (MESSAGE_OVERHEAD_BYTES + self.name.len() + self.payload.len()) as u64
+    }
 }
 
 /// How far the cancellation of an invocation is. It ends the steps that it waits in, or else its next, so that later ones can compensate.
@@ -114,7 +163,7 @@ pub struct Step {
     pub digest: u64,
     #[prost(string, tag = "6")]
     pub request_id: String,
-    /// The end of a sleep. In a command, its length.
+    /// The end of a sleep or a wait. In a command, its length.
     #[prost(uint64, tag = "7")]
     pub due_ms: u64,
     #[prost(bool, tag = "8")]
@@ -129,6 +178,9 @@ pub struct Step {
     pub is_last_try: bool,
     #[prost(uint32, repeated, tag = "12")]
     pub follows: Vec<u32>,
+    /// Whether its effect has happened, although its result is an error because the real one could not be stored.
+    #[prost(bool, tag = "13")]
+    pub is_unstorable: bool,
 }
 
 /// The kinds of [`Step`], numbered as in the public API.
@@ -140,24 +192,39 @@ pub enum StepKind {
     Run = 2,
     Sleep = 3,
     Backoff = 4,
+    Wait = 5,
+    Patch = 6,
+    DeprecatedPatch = 7,
+}
+
+impl StepKind {
+    /// Whether such a step only notes what the handler has seen, and begins with its result.
+    pub(crate) fn is_observation(self) -> bool {
+        matches!(self, StepKind::Read | StepKind::Patch | StepKind::DeprecatedPatch)
+    }
+
+    /// Whether it needs [`types::epoch::SIGNALS_SINCE`], and a member that knows it.
+    pub(crate) fn needs_signals(self) -> bool {
+        matches!(self, StepKind::Wait | StepKind::Patch | StepKind::DeprecatedPatch)
+    }
 }
 
 impl Step {
     /// Whether it ends at [`Step::due_ms`].
     pub fn is_timed(&self) -> bool {
-        matches!(self.kind(), StepKind::Sleep | StepKind::Backoff)
+        matches!(self.kind(), StepKind::Sleep | StepKind::Backoff | StepKind::Wait)
     }
 
     /// Whether it has ended with an error other than a rejection, or only delays the next try of such a step.
     pub(crate) fn is_failure(&self) -> bool {
         match &self.result {
-            Some(result) => Outcome::read(result).is_failure(),
+            Some(result) => !self.is_unstorable && Outcome::read(result).is_failure(),
             None => self.kind() == StepKind::Backoff,
         }
     }
 
     /// Whether it has changed something that a later run must not change again, or may have.
     pub(crate) fn has_effect(&self) -> bool {
-        self.kind() != StepKind::Read && !self.is_failure()
+        !self.kind().is_observation() && !self.is_failure()
     }
 }

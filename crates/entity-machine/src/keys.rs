@@ -16,6 +16,9 @@ pub(crate) enum Index {
     KeepActive = 2,
     Parked = 3,
     Running = 4,
+    /// By the parent's name and then the child's.
+    Child = 5,
+    Cascade = 6,
 }
 
 /// A key with the given parts as its family key.
@@ -28,6 +31,10 @@ pub(crate) fn join(space: Space, kind: Kind, parts: &[&[u8]]) -> Bytes {
 pub(crate) fn index(space: Space, index: Index, time_ms: u64, name: &[u8]) -> Bytes {
     let parts: [&[u8]; 3] = [&[index as u8], &time_ms.to_be_bytes(), name];
     join(space, Kind::EntityIndex, &parts)
+}
+
+pub(crate) fn child(space: Space, parent: &str, child: &[u8]) -> Bytes {
+    index(space, Index::Child, 0, &[parent.as_bytes(), &[0], child].concat())
 }
 
 /// Returns the time and the name in the key of an index record.
@@ -81,10 +88,15 @@ impl Entity {
             (self.keep_active, Index::KeepActive, 0),
             (!self.parked.is_empty(), Index::Parked, 0),
             (self.running.is_some(), Index::Running, 0),
+            (self.cascade.is_some(), Index::Cascade, 0),
         ];
         let present = entries.into_iter().filter(|(is_present, ..)| *is_present);
         present
             .map(|(_, kind, time_ms)| index(space, kind, time_ms, name.as_bytes()))
+            .chain(
+                self.is_listed_child
+                    .then(|| child(space, &self.parent, name.as_bytes())),
+            )
             .collect()
     }
 }

@@ -17,6 +17,7 @@ mod apply;
 mod command;
 mod execute;
 mod extension;
+mod history;
 mod invariant;
 mod journal;
 mod keys;
@@ -28,13 +29,14 @@ mod responses;
 pub use command::{
     Action, ActionKind, Assign, Cancel, CancelResult, Commit, CommitResult, Disconnect, EntityChange,
     EntityCommand, Failure, Heartbeat, Import, ImportedRecord, InvocationStart, InvocationUpdate, Manage,
-    ManageKind, Response, Update, UpdateResult, UpdateStatus, Wake,
+    ManageKind, ReplayVerdict, Response, Update, UpdateResult, UpdateStatus, Wake,
 };
 pub use extension::EXTENSION;
-pub use journal::{Cancellation, Invocation, Retry, Step, StepKind, StepRef, Wait};
+pub use history::Finished;
+pub use journal::{Cancellation, Invocation, Retry, Signal, Step, StepKind, StepRef, Wait};
 pub use query::{
     EntityQuery, EntityQueryKind, EntityQueryResult, Journal, List, Load, LoadOne, Loaded, NamedEntity,
-    RequestId, Scan,
+    OpenJournals, RequestId, Scan,
 };
 pub use record::{
     Application, Entity, FAILED, Handover, Member, Message, Overflow, Shard, State, Strategy, Supervision,

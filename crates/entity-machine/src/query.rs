@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    Application, Entity, EntityOptions, Member, Message, Outcome, RequestState, Response, State, Step, Usage,
-    Wake,
+    Application, Entity, EntityOptions, Finished, Member, Message, Outcome, RequestState, Response, State,
+    Step, Usage, Wake,
 };
 use machine::outcome::Empty;
 use machine::query::QueryKind;
@@ -16,7 +16,7 @@ const CHEAP_LOAD: usize = 64;
 /// A query on the entities of a service.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityQuery {
-    #[prost(oneof = "EntityQueryKind", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "EntityQueryKind", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub kind: Option<EntityQueryKind>,
 }
 
@@ -25,7 +25,7 @@ impl EntityQuery {
     pub fn is_scan(&self) -> bool {
         match &self.kind {
             Some(EntityQueryKind::Load(load)) => load.entities.len() > CHEAP_LOAD,
-            Some(EntityQueryKind::Scan(_) | EntityQueryKind::List(_)) => true,
+            Some(EntityQueryKind::Scan(_) | EntityQueryKind::List(_) | EntityQueryKind::Journals(_)) => true,
             Some(EntityQueryKind::Application(_) | EntityQueryKind::Get(_) | EntityQueryKind::Result(_))
             | None => false,
         }
@@ -35,7 +35,7 @@ impl EntityQuery {
 /// The kinds of [`EntityQuery`], with the fields of [`EntityQueryResult`] that each sets.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum EntityQueryKind {
-    /// Sets `members`, `usage` and `options`. Fails with `NotFound` if there is no service.
+    /// Sets `members`, `usage`, `quota_bytes` and `options`. Fails with `NotFound` if there is no service.
     #[prost(message, tag = "1")]
     Application(Empty),
     /// Sets `loaded` and `died_ms`.
@@ -44,15 +44,29 @@ pub enum EntityQueryKind {
     /// Sets `wakes`, `next` and `low_water`.
     #[prost(message, tag = "3")]
     Scan(Scan),
-    /// Sets `entities` and `next`, which is the name to continue after.
+    /// Sets `entities` and `next`, which is the name to continue after, or else `finished`.
     #[prost(message, tag = "4")]
     List(List),
     /// Sets `entities` to the named one, with its journals. Fails with `NotFound` if it has no record.
     #[prost(string, tag = "5")]
     Get(String),
-    /// Sets `request_state` and `outcome`. Fails with `NotFound` if the request is unknown.
+    /// Sets `request_state`, `outcome` and `progress`. Fails with `NotFound` if the request is unknown.
     #[prost(message, tag = "6")]
     Result(RequestId),
+    /// Sets `entities`, `journals` and `next`, which is the name to continue at.
+    #[prost(message, tag = "7")]
+    Journals(OpenJournals),
+}
+
+/// Reads running invocations with their state and their steps; see `CheckReplayRequest` in `entity_store.proto`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct OpenJournals {
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    #[prost(string, tag = "2")]
+    pub first: String,
+    #[prost(uint32, tag = "3")]
+    pub first_step: u32,
 }
 
 /// Names a caller's request.
@@ -98,6 +112,9 @@ pub struct LoadOne {
     /// The requests to look up.
     #[prost(message, repeated, tag = "6")]
     pub requests: Vec<Response>,
+    /// Whether the member knows signals and patches.
+    #[prost(bool, tag = "7")]
+    pub signals: bool,
 }
 
 /// Lists a member's entities that have messages or stay active.
@@ -128,6 +145,9 @@ pub struct List {
     /// Whether to list only entities with a running invocation.
     #[prost(bool, tag = "5")]
     pub running: bool,
+    /// Whether to list the history instead.
+    #[prost(bool, tag = "6")]
+    pub finished: bool,
 }
 
 /// The result of an [`EntityQuery`].
@@ -165,6 +185,12 @@ pub struct EntityQueryResult {
     /// Set by `Get`: the first steps of the running and parked invocations.
     #[prost(message, repeated, tag = "14")]
     pub journals: Vec<Journal>,
+    #[prost(bytes = "bytes", tag = "15")]
+    pub progress: Bytes,
+    #[prost(message, repeated, tag = "16")]
+    pub finished: Vec<Finished>,
+    #[prost(uint64, tag = "17")]
+    pub quota_bytes: u64,
 }
 
 /// Steps of one invocation.

@@ -3,7 +3,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use types::limits;
+use types::epoch::SIGNALS_SINCE;
+use types::{ClusterVersion, limits};
 
 use super::{
     Application, Entity, EntityOptions, Import, ImportedRecord, Journal, Member, Message, NamedEntity, Step,
@@ -32,6 +33,14 @@ pub fn application(view: &dyn View, space: Space) -> Result<Option<Application>,
 /// Reads the counters.
 pub fn usage(view: &dyn View, space: Space) -> Result<Usage, ViewError> {
     Ok(one(view, key::single(space, Kind::EntityUsage))?.unwrap_or_default())
+}
+
+/// Returns the size at which an application's records cannot grow.
+pub fn quota_bytes(view: &dyn View, space: Space, usage: &Usage) -> Result<u64, ViewError> {
+    match usage.quota_bytes {
+        0 => Ok(machine::record::kv::namespace(view, space)?.quota_bytes()),
+        bytes => Ok(bytes),
+    }
 }
 
 /// Reads a member.
@@ -182,14 +191,25 @@ pub(crate) fn options(
 }
 
 /// Returns the command that follows `previous` in copying all entities to another key space, until one is the last.
-/// Members and remembered responses are not copied.
-pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Result<Import, ViewError> {
+/// Members and the history are not copied, and remembered responses only to a cluster whose `version` can take them.
+pub fn export(
+    view: &dyn View,
+    space: Space,
+    previous: Option<&Import>,
+    version: ClusterVersion,
+) -> Result<Import, ViewError> {
+    let has_responses = version >= SIGNALS_SINCE;
     let usage = usage(view, space)?;
     let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
     let mut import = Import {
         number: previous.map_or(0, |previous| previous.number + 1),
         sequence: usage.sequence,
         schemas: usage.schemas,
+        request_retention_ms: if has_responses {
+            usage.request_retention_ms
+        } else {
+            0
+        },
         ..Import::default()
     };
     let last_entity = previous.and_then(|previous| previous.entities.last());
@@ -200,8 +220,19 @@ pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Resul
         None => keys::join(space, Kind::Entity, &[last_entity.as_bytes(), &[0]]),
     };
     let mut bytes = 0;
-    for kind in [Kind::Entity, Kind::EntityStep, Kind::EntityOverflow] {
-        let (from, to) = key::family(space, kind);
+    for kind in [
+        Kind::Entity,
+        Kind::EntityResponse,
+        Kind::EntityStep,
+        Kind::EntityOverflow,
+    ] {
+        let (mut from, to) = key::family(space, kind);
+        if kind == Kind::EntityResponse {
+            if !has_responses {
+                continue;
+            }
+            from = keys::response(space, keys::period(clock_ms).saturating_sub(1), &[]);
+        }
         let rest = visit(view, &from.max(after.clone()), &to, |key, value| {
             let is_first = bytes == 0;
             bytes += key.len() + value.len();
@@ -239,7 +270,9 @@ fn add_to_import(
         key: Bytes::copy_from_slice(&key[key::PREFIX_BYTES - 1..]),
         ..ImportedRecord::default()
     };
-    if matches!(kind, Kind::EntityStep) {
+    if matches!(kind, Kind::EntityResponse) {
+        record.response = Some(value);
+    } else if matches!(kind, Kind::EntityStep) {
         let step = record.step.insert(decode("a step record", value)?);
         step.due_ms = rebase(step.due_ms, clock_ms, 0);
     } else {

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::Invocation;
+use crate::{Invocation, ReplayVerdict, Signal};
 
 /// The method of the message that reports a child's failure to its parent.
 pub const FAILED: &str = "$failed";
 /// The method of the message that reports an entity's termination to its watchers.
 pub const TERMINATED: &str = "$terminated";
 /// What a message counts in the backlog besides its texts and its payload, in bytes.
-const MESSAGE_OVERHEAD_BYTES: usize = 32;
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 32;
 
 /// The assignment of shards. The first heartbeat creates it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -53,7 +53,7 @@ pub struct Usage {
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub entities: u64,
-    /// Size of the entity, response, step and overflow records, with their keys.
+    /// Size of the entity, response, step, overflow and history records, with their keys.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     /// Pending messages and timers.
@@ -94,6 +94,23 @@ pub struct Usage {
     /// Whether it has ever had an invocation, so that its shards belong with members that can run them.
     #[prost(bool, tag = "16")]
     pub has_journals: bool,
+    /// Like `has_journals`, for a wait for a signal or a patch.
+    #[prost(bool, tag = "17")]
+    pub has_signals: bool,
+    /// [`crate::EntityOptions::quota_bytes`] at the last heartbeat.
+    #[prost(uint64, tag = "18")]
+    pub quota_bytes: u64,
+    /// The invocations that have succeeded, and the other finished ones. They are the positions in the history's two rings.
+    #[prost(uint64, tag = "19")]
+    pub succeeded: u64,
+    #[prost(uint64, tag = "20")]
+    pub failed: u64,
+    /// Entities that have yet to pass their stop or their resumption on to all children.
+    #[prost(uint64, tag = "21")]
+    pub cascades: u64,
+    /// The last replay check, if it has failed.
+    #[prost(message, optional, tag = "22")]
+    pub failed_replay: Option<ReplayVerdict>,
 }
 
 /// A process that hosts entities.
@@ -128,9 +145,12 @@ pub struct Member {
     /// Its handlers, as `TYPE.METHOD`.
     #[prost(string, repeated, tag = "11")]
     pub methods: Vec<String>,
-    /// The types and handlers that it was asked for and lacks.
+    /// The types, handlers and patches that it was asked for and lacks.
     #[prost(string, repeated, tag = "12")]
     pub missing: Vec<String>,
+    /// Whether its code knows signals and patches.
+    #[prost(bool, tag = "13")]
+    pub has_signals: bool,
 }
 
 /// What a member may still be running in shards that it has lost.
@@ -193,6 +213,18 @@ pub struct Entity {
     /// Its backlog when it was last written, which is its share of [`Usage::backlog_bytes`].
     #[prost(uint64, tag = "17")]
     pub backlog_bytes: u64,
+    /// The signals that no step has taken yet, in the order of their arrival.
+    #[prost(message, repeated, tag = "18")]
+    pub signals: Vec<Signal>,
+    /// Whether the index lists it under its parent. An older record gets that with its next change.
+    #[prost(bool, tag = "19")]
+    pub is_listed_child: bool,
+    /// Whether it is stopped only because its parent is.
+    #[prost(bool, tag = "20")]
+    pub is_stopped_with_parent: bool,
+    /// While it passes its stop or its resumption on, the last child that has got it.
+    #[prost(string, optional, tag = "21")]
+    pub cascade: Option<String>,
 }
 
 /// The messages that follow those in an entity's record. Each has a record of its own.
@@ -216,9 +248,15 @@ impl Entity {
         let due_ms = match &self.running {
             Some(running) if running.invocation.as_ref().is_some_and(|open| open.is_waiting) => return None,
             Some(running) => running.due_ms,
+            None if self.blocker().is_some() => return None,
             None => self.messages.first()?.due_ms.max(self.retry_ms),
         };
         self.stopped.is_empty().then_some(due_ms.max(self.resume_ms))
+    }
+
+    /// The parked message behind which everything else waits.
+    pub(crate) fn blocker(&self) -> Option<&Message> {
+        self.parked.iter().find(|message| message.blocks)
     }
 
     /// The number of its pending messages and timers.
@@ -226,13 +264,14 @@ impl Entity {
         self.messages.len() as u64 + self.overflow.map_or(0, |overflow| overflow.count)
     }
 
-    /// The number of its pending and parked messages, and the size of their payloads.
+    /// The number of its pending and parked messages and of its signals, and the size of their payloads.
     pub(crate) fn mailbox_size(&self) -> (usize, usize) {
         let all = self.messages.iter().chain(&self.parked);
-        let bytes: usize = all.map(|message| message.payload.len()).sum();
+        let signals = self.signals.iter().map(|signal| signal.payload.len());
+        let bytes: usize = all.map(|message| message.payload.len()).chain(signals).sum();
         let overflow_bytes = self.overflow.map_or(0, |overflow| overflow.bytes as usize);
         (
-            self.pending() as usize + self.parked.len(),
+            self.pending() as usize + self.parked.len() + self.signals.len(),
             bytes + overflow_bytes,
         )
     }
@@ -241,7 +280,8 @@ impl Entity {
     pub(crate) fn backlog(&self) -> u64 {
         let pending = self.messages.iter().filter(|message| !message.is_timer());
         let bytes: u64 = pending.chain(self.unfinished()).map(Message::size).sum();
-        bytes + self.overflow.map_or(0, |overflow| overflow.bytes)
+        let signal_bytes: u64 = self.signals.iter().map(Signal::size).sum();
+        bytes + signal_bytes + self.overflow.map_or(0, |overflow| overflow.bytes)
     }
 
     /// Its running invocation and its parked messages, which are the ones that can have a journal.
@@ -282,6 +322,7 @@ impl Entity {
             message.rebase(from_ms, to_ms);
         }
         self.restarts_ms.clear();
+        self.signals.iter_mut().for_each(|signal| signal.arrived_ms = 0);
     }
 }
 
@@ -335,6 +376,12 @@ pub struct Message {
     pub deaths: u32,
     #[prost(message, optional, boxed, tag = "13")]
     pub invocation: Option<Box<Invocation>>,
+    /// The request id that its handler sees. If it is empty, that is derived from `id`, which a restore can repeat.
+    #[prost(string, tag = "14")]
+    pub handler_id: String,
+    /// Whether its entity runs nothing else while it is parked.
+    #[prost(bool, tag = "15")]
+    pub blocks: bool,
 }
 
 impl Message {

@@ -24,6 +24,9 @@ pub struct Outcome {
     /// Whether the request has not ended after all. Such an outcome is never stored.
     #[prost(bool, tag = "4")]
     pub is_running: bool,
+    /// Whether it is parked, likewise.
+    #[prost(bool, tag = "7")]
+    pub is_parked: bool,
 }
 
 /// Why a request did not succeed.
@@ -34,6 +37,8 @@ pub struct OutcomeError {
     pub kind: i32,
     #[prost(string, tag = "2")]
     pub message: String,
+    #[prost(string, tag = "3")]
+    pub class_info: String,
 }
 
 /// The errors that the state machine itself reports, numbered as in the public API.
@@ -67,6 +72,7 @@ impl Outcome {
             error: Some(OutcomeError {
                 kind: kind as i32,
                 message: message.into(),
+                class_info: String::new(),
             }),
             ..Outcome::default()
         }
@@ -96,18 +102,21 @@ impl Outcome {
         Outcome {
             request_digest: message.invocation.as_ref().map_or(0, |open| open.request_digest),
             is_running: true,
+            is_parked: state == RequestState::Parked,
             ..Outcome::error(ErrorKind::Unavailable, text)
         }
     }
 }
 
-/// The two things that a request id can name.
+/// What is remembered for the retention.
 #[derive(Clone, Copy)]
 pub(crate) enum Stored {
     /// The response to a call, or the acknowledgement of a one-way message.
     Response,
     /// What the handler of a one-way message has returned.
     Result,
+    /// That the entity was deleted. It has no request id.
+    Deletion,
 }
 
 impl Usage {
@@ -197,6 +206,11 @@ impl Lookup<'_> {
             return Ok(pending(message));
         }
         Ok(self.stored(Stored::Response, request_id)?.map(done))
+    }
+
+    /// Whether the entity was deleted within the retention.
+    pub fn was_deleted(&self) -> Result<bool, ViewError> {
+        Ok(self.stored(Stored::Deletion, "")?.is_some())
     }
 
     fn unfinished(&self, is_wanted: impl Fn(&Message) -> bool) -> Option<(RequestState, Outcome)> {

@@ -13,7 +13,7 @@ use node::{Core, KeySpace, ServerError};
 use proto::v1;
 use tonic::Response;
 use types::entity::ENTITY_TICKET_MS;
-use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE};
+use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE, SIGNALS_SINCE};
 
 use crate::convert;
 
@@ -67,6 +67,18 @@ impl Application {
             .ok_or(ServerError::Unavailable { text })
     }
 
+    /// Whether all nodes know signals, and what came with them.
+    pub(crate) fn has_signals(&self) -> bool {
+        self.core.map().version() >= SIGNALS_SINCE
+    }
+
+    pub(crate) fn require_signals(&self) -> Result<(), ServerError> {
+        let text = format!("requires cluster version {SIGNALS_SINCE}; upgrade all nodes");
+        self.has_signals()
+            .then_some(())
+            .ok_or(ServerError::Unavailable { text })
+    }
+
     /// Repeats a cancellation until it has searched the whole mailbox. `selected` describes what it must find, if anything.
     pub(crate) async fn cancel(
         &self,
@@ -77,6 +89,14 @@ impl Application {
         let mut removed = 0;
         loop {
             let result: CancelResult = result_of(self.propose(EntityChange::Cancel(cancel.clone())).await?)?;
+            if result.is_deferred {
+                let text = format!(
+                    "the handler of {} has seen an error and may be compensating, so the cancellation waits until it sleeps, waits or \
+                     allows it; forcing it ends the invocation now",
+                    cancel.entity
+                );
+                return Err(refused(RefusalKind::Stale, text));
+            }
             removed += result.removed;
             cancel.from = result.next;
             if !cancel.from.is_empty() {
@@ -96,7 +116,7 @@ impl Application {
     }
 
     pub(crate) async fn propose(&self, change: EntityChange) -> Result<Option<CommandResult>, ServerError> {
-        let command = node::command(&self.space, change.into());
+        let command = node::command(&self.space, change.at(self.core.map().version()));
         Ok(self
             .core
             .propose(self.space.partition, command)

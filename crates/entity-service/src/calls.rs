@@ -52,7 +52,7 @@ impl Routers {
             let deadline = node::request::deadline().unwrap_or_else(|| Instant::now() + DEFAULT_TIMEOUT);
             return self.router(application).call(call, deadline).await;
         }
-        let text = "kind must be CALL_DURABLE, CALL_READ, CALL_STALE or CALL_SEND";
+        let text = "kind must be CALL_DURABLE, CALL_READ, CALL_STALE, CALL_SEND or CALL_SIGNAL";
         Err(Error::new(ErrorKind::Invalid, text))
     }
 
@@ -84,7 +84,15 @@ impl RouteSource for Application {
 
     async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
         self.require_journals().map_err(to_error)?;
-        let update = convert::update(message_update(call));
+        let mut update = convert::update(message_update(call));
+        if call.kind() == v1::EntityCallKind::CallSignal {
+            self.require_signals().map_err(to_error)?;
+        } else if self.has_signals() {
+            update
+                .actions
+                .iter_mut()
+                .for_each(|send| send.handler_id.clone_from(&call.request_id));
+        }
         let proposed = self.propose(EntityChange::Send(Box::new(update))).await;
         let mut committed: CommitResult = proposed.and_then(result_of).map_err(to_error)?;
         message_outcome(

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use entity_machine::{
-    Action, Cancellation, EntityQueryResult, Failure, Handover, InvocationStart, InvocationUpdate, Journal,
-    Loaded, Member, Message, NamedEntity, Response, State, Step, StepRef, Supervision, Update, UpdateResult,
-    Wake,
+    Action, Cancellation, EntityQueryResult, Failure, Finished, Handover, InvocationStart, InvocationUpdate,
+    Journal, Loaded, Member, Message, NamedEntity, OutcomeError, Response, State, Step, StepRef, Supervision,
+    Update, UpdateResult, Wake,
 };
 use prost::Message as _;
 use proto::v1;
@@ -107,6 +107,8 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
                 request_digest: start.request_digest,
                 handler_id: start.handler_id,
                 is_durable: start.durable,
+                is_keyed: start.keyed,
+                is_suspect: start.suspect,
             }
         }),
         next_step: update.next_step,
@@ -122,11 +124,14 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
             result: step.result.map(|result| result.encode_to_vec().into()),
             callee: 0,
             is_last_try: step.last_try,
+            is_unstorable: false,
             follows: step.follows,
         }),
         awaited: update.awaited,
         response: update.response.map(Into::into),
         park: update.park,
+        progress: update.progress.map(Into::into),
+        blocks: update.blocks,
     }
 }
 
@@ -169,12 +174,15 @@ pub(crate) fn update(update: v1::EntityUpdate) -> Update {
             timer: action.timer,
             supervision: action.supervision.map(supervision),
             request_id: action.request_id,
+            handler_id: action.handler_id,
         }),
         delete: update.delete,
         failure: update.failure.map(|failure| Failure {
             message: failure.message,
             error: failure.error,
             max_attempts: failure.max_attempts,
+            handler_id: failure.handler_id,
+            blocks: failure.blocks,
         }),
         supervision: update.supervision.map(supervision),
         invocation: update
@@ -266,8 +274,17 @@ fn message(message: Message, journal: Option<Journal>, clock_ms: u64) -> v1::Ent
         request_id: message.request_id,
         deaths: message.deaths,
         needs_start: false,
+        handler_id: message.handler_id,
+        blocks: message.blocks,
         invocation: message.invocation.map(|open| v1::InvocationInfo {
             canceled: open.cancellation() != Cancellation::None,
+            omitted_from: match &journal {
+                Some(page) => (page.next_page != 0).then_some(page.next_page),
+                None => (open.next_step != 0).then_some(0),
+            },
+            awaited_signals: open.awaited_signals,
+            progress: open.progress.into(),
+            keyed: open.is_keyed,
             handler_id: open.handler_id,
             is_call: open.is_call,
             retried: open.caller.is_some_and(|caller| caller.is_retried),
@@ -308,6 +325,7 @@ pub(crate) fn application(observed: EntityQueryResult) -> v1::Application {
             activation_rate: options.activation_rate,
             request_retention_ms: options.request_retention_ms,
             max_backlog_bytes: options.max_backlog_bytes,
+            quota_bytes: options.quota_bytes,
         }),
         entities: observed.usage.entities,
         stored_bytes: observed.usage.bytes,
@@ -315,10 +333,11 @@ pub(crate) fn application(observed: EntityQueryResult) -> v1::Application {
         parked: observed.usage.parked,
         invocations: observed.usage.invocations,
         backlog_bytes: observed.usage.backlog_bytes,
+        quota_bytes: observed.quota_bytes,
     }
 }
 
-/// Converts the result of a `List` or `Get` query.
+/// Converts the result of a `List`, `Get` or `Journals` query.
 pub(crate) fn infos(result: EntityQueryResult) -> impl Iterator<Item = v1::EntityInfo> {
     let shards = result.application.shards.len();
     let clock_ms = result.clock_ms;
@@ -358,9 +377,19 @@ fn info(named: NamedEntity, journals: &mut Vec<Journal>, shards: usize, clock_ms
         keep_active: record.keep_active,
         watchers: record.watchers,
         pending: named.pending,
-        messages: each(record.messages, &mut convert),
+        messages: each(record.messages, |pending| {
+            convert(Message {
+                blocks: false,
+                ..pending
+            })
+        }),
         parked: each(record.parked, &mut convert),
-        running: record.running.map(convert),
+        running: record.running.map(|running| {
+            convert(Message {
+                blocks: false,
+                ..running
+            })
+        }),
     }
 }
 
@@ -370,9 +399,29 @@ pub(crate) fn request_result(result: EntityQueryResult) -> v1::EntityResult {
     v1::EntityResult {
         state: result.request_state,
         payload: outcome.payload.into(),
-        error: outcome.error.map(|error| v1::EntityError {
-            kind: error.kind,
-            message: error.message,
-        }),
+        error: outcome.error.map(error),
+        progress: result.progress.into(),
+    }
+}
+
+fn error(error: OutcomeError) -> v1::EntityError {
+    v1::EntityError {
+        kind: error.kind,
+        message: error.message,
+        class_info: error.class_info,
+    }
+}
+
+pub(crate) fn finished(finished: Finished) -> v1::FinishedInvocation {
+    v1::FinishedInvocation {
+        entity: finished.entity,
+        id: finished.id,
+        method: finished.method,
+        request_id: finished.request_id,
+        error: finished.error.map(error),
+        canceled: finished.is_cancelled,
+        steps: finished.steps,
+        duration_ms: finished.duration_ms,
+        ended_wall_ms: finished.ended_wall_ms,
     }
 }

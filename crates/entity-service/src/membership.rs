@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use entity_machine::{Disconnect, EntityChange, EntityQueryResult, Heartbeat};
+use entity_machine::{Disconnect, EntityChange, EntityQueryResult, Heartbeat, Member};
 use node::ServerError;
 use node::rpc::RpcStream;
 use planner::entities::plan_shards;
@@ -135,8 +135,12 @@ impl Attachment {
             return Err(Status::invalid_argument(text));
         }
         let journals = self.application.has_journals();
+        let signals = self.application.has_signals();
         let change = EntityChange::Heartbeat(Heartbeat {
-            member: convert::member(heartbeat, self.stream, journals),
+            member: Member {
+                has_signals: signals && heartbeat.signals,
+                ..convert::member(heartbeat, self.stream, journals)
+            },
             ticket_key: self.ticket_key.clone(),
         });
         let renewed = self.application.propose(change).await;
@@ -146,6 +150,7 @@ impl Attachment {
         let grants = self.call.grants().map_err(|denial| denial.status())?;
         Ok(v1::MemberStatus {
             journals,
+            signals,
             ticket_key: if grants.enforced {
                 observed.application.ticket_key.to_vec()
             } else {

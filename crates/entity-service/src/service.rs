@@ -90,17 +90,24 @@ impl Entities for EntitiesService {
         if request.running {
             application.require_journals()?;
         }
-        if request.running && request.parked {
-            return Err(Status::invalid_argument("set only one of `parked` and `running`"));
+        if request.finished {
+            application.require_signals()?;
+        }
+        if u8::from(request.running) + u8::from(request.parked) + u8::from(request.finished) > 1 {
+            return Err(Status::invalid_argument(
+                "set only one of `parked`, `running` and `finished`",
+            ));
         }
         let list = EntityQueryKind::List(List {
             running: request.running,
+            finished: request.finished,
             prefix: request.prefix,
             after: request.after,
             limit: request.limit,
             parked: request.parked,
         });
-        let page = application.respond(list, |result| v1::ListEntitiesResponse {
+        let page = application.respond(list, |mut result| v1::ListEntitiesResponse {
+            finished: convert::each(std::mem::take(&mut result.finished), convert::finished),
             next: String::from_utf8_lossy(&result.next).into_owned(),
             entities: convert::infos(result).collect(),
         });

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use entity_machine::{Commit, EntityChange, EntityQueryKind, Load, LoadOne, Scan, UpdateStatus};
+use entity_machine::{
+    Commit, EntityChange, EntityQueryKind, Load, LoadOne, OpenJournals, ReplayVerdict, Scan, UpdateStatus,
+};
 use futures::future::Either;
 use node::Core;
 use node::rpc::{RpcResult, RpcStream};
@@ -11,7 +13,7 @@ use proto::v1;
 use proto::v1::entity_store_server::EntityStore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use types::entity::ENTITY_COMMIT_BYTES;
+use types::entity::{ENTITY_COMMIT_BYTES, ENTITY_ERROR_BYTES};
 
 use crate::application::Application;
 use crate::convert::{self, each};
@@ -51,6 +53,7 @@ impl EntityStore for StoreService {
                 version: candidate.version,
                 messages: candidate.messages,
                 journals: candidate.journals,
+                signals: candidate.signals,
                 first_step: candidate.first_step,
                 requests: each(candidate.requests, convert::response),
             }),
@@ -121,6 +124,38 @@ impl EntityStore for StoreService {
             entities: each(result.wakes, convert::wake),
             next: result.next.into(),
             low_water: result.low_water.into(),
+        });
+        Ok(page.await?)
+    }
+
+    async fn check_replay(
+        &self,
+        request: Request<v1::CheckReplayRequest>,
+    ) -> RpcResult<v1::CheckReplayResponse> {
+        let request = request.into_inner();
+        let application = Application::find(&self.core, &request.namespace, &request.name).await?;
+        if !application.has_signals() {
+            return Err(Status::unimplemented(
+                "the replay check requires cluster version 15; upgrade all nodes",
+            ));
+        }
+        let version = request.version;
+        if let Some(mut mismatch) = request.verdict {
+            mismatch.truncate(mismatch.floor_char_boundary(ENTITY_ERROR_BYTES));
+            application
+                .propose(EntityChange::Replayed(ReplayVerdict { version, mismatch }))
+                .await?;
+            return Ok(Response::new(v1::CheckReplayResponse::default()));
+        }
+        let wanted = EntityQueryKind::Journals(OpenJournals {
+            version,
+            first: request.first,
+            first_step: request.first_step,
+        });
+        let page = application.respond(wanted, |result| v1::CheckReplayResponse {
+            next: String::from_utf8_lossy(&result.next).into_owned(),
+            next_step: result.journals.last().map_or(0, |journal| journal.next_page),
+            entities: convert::infos(result).collect(),
         });
         Ok(page.await?)
     }

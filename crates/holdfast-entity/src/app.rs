@@ -2,7 +2,7 @@
 
 use crate::{
     Effects, EntityType, Error, ErrorKind, HandlerError, Handlers, Invocation, Member, MemberOptions, State,
-    TypeInfo,
+    TypeInfo, check_replay,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,12 +33,12 @@ impl App {
         self
     }
 
-    /// Hosts entities, with [`MemberOptions::from_env`]. On SIGTERM or Ctrl-C, it hands its shards to other
-    /// members and returns. For other settings, pass the application to [`Member::run`].
+    /// Hosts entities, with [`MemberOptions::from_env`] and after [`check_replay`]. On SIGTERM or Ctrl-C, it finishes its running
+    /// steps, hands its shards to other members and returns. For other settings, pass the application to [`Member::run`].
     ///
     /// # Errors
     ///
-    /// If the settings are invalid, the controllers reject the member, or a failure is escalated past a root.
+    /// If the settings are invalid, the replay check fails, the controllers reject the member, or a failure is escalated past a root.
     pub async fn run(self) -> Result<(), Error> {
         let listen = |kind| {
             signal(kind).map_err(|error| {
@@ -56,7 +56,15 @@ impl App {
                 _ = interrupt.recv() => {}
             }
         };
-        let member = Member::new(MemberOptions::from_env().await?);
+        let mut shutdown = std::pin::pin!(shutdown);
+        let service = crate::member::service_from_env()?;
+        let client = crate::member::client_from_env()?;
+        tokio::select! {
+            biased;
+            () = &mut shutdown => return Ok(()),
+            checked = check_replay(&client, &service, &self) => checked?,
+        }
+        let member = Member::new(MemberOptions::from_env_with(client, service).await?);
         member.run(Arc::new(self), shutdown).await
     }
 }
@@ -81,6 +89,10 @@ impl Handlers for App {
         self.types
             .get(kind)
             .is_some_and(|handlers| handlers.is_durable(kind, method))
+    }
+
+    fn blocks_when_parked(&self, kind: &str) -> Option<bool> {
+        self.types.get(kind)?.blocks_when_parked(kind)
     }
 
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {
@@ -108,6 +120,10 @@ impl<S: State> Handlers for EntityType<S> {
 
     fn is_durable(&self, _: &str, method: &str) -> bool {
         self.durable.contains(method)
+    }
+
+    fn blocks_when_parked(&self, _: &str) -> Option<bool> {
+        self.blocks_when_parked
     }
 
     async fn invoke(&self, invocation: Invocation) -> Result<Effects, HandlerError> {

@@ -4,25 +4,23 @@
 //! program sends requests and gets a `reply` to each. The bridge sends `invoke` and gets `done`, and for a `run` step
 //! it may send `execute` and get `executed`. Any number of these are in flight, in any order. The bridge ends with its input, so it never outlives the program.
 
+mod program;
 mod pulse;
 mod wire;
 
 use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode, outcome_of};
 use crate::error::Outcome;
-use crate::{
-    Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, Member, MemberOptions, Router, TestKit,
-    TypeInfo,
-};
+use crate::{Error, ErrorKind, Member, MemberOptions, Router, TestKit, check_replay};
 use holdfast_client::{Client, ServiceName};
 use parking_lot::Mutex;
+use program::{Origin, Program, ProgramHandlers};
 use pulse::Pulse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use wire::{Envelope, Op, Output};
@@ -53,12 +51,8 @@ pub async fn serve(
         cluster,
         route: router.map(Route::Cluster),
         kit: None,
-        program: Arc::new(Program {
-            output: sender,
-            running: Mutex::default(),
-            executing: Mutex::default(),
-            last_id: AtomicU64::new(0),
-        }),
+        program: Arc::new(Program::new(sender)),
+        waits: Arc::default(),
         drain: CancellationToken::new(),
         requests: JoinSet::new(),
     };
@@ -88,6 +82,8 @@ struct Bridge {
     route: Result<Route, Error>,
     kit: Option<Arc<TestKit>>,
     program: Arc<Program>,
+    /// Abandons the waits for signals, by the ID of their requests.
+    waits: Arc<Mutex<BTreeMap<u64, CancellationToken>>>,
     drain: CancellationToken,
     requests: JoinSet<()>,
 }
@@ -109,14 +105,24 @@ impl Bridge {
                 self.program.finish_step(id, line);
                 Ok(())
             }
+            Op::Abandon => {
+                self.waits.lock().get(&id).inspect(|wait| wait.cancel());
+                Ok(())
+            }
+            Op::Note => {
+                if let Err(error) = self.note(id, line) {
+                    tracing::debug!(%error, "ignoring a handler's note");
+                }
+                Ok(())
+            }
             _ if self.requests.len() >= MAX_REQUESTS => {
                 let message = format!("the limit of {MAX_REQUESTS} calls in flight is reached");
                 Err(Error::new(ErrorKind::Exhausted, message))
             }
             Op::Host => self.host(id, line),
             Op::Call => self.call(id, line),
-            Op::Run | Op::Sleep => self.step(op, id, line),
-            Op::Result | Op::CancelRequest => self.control_request(op, id, line),
+            Op::Run | Op::Sleep | Op::Wait => self.step(op, id, line),
+            Op::Result | Op::Progress | Op::CancelRequest => self.control_request(op, id, line),
             Op::Advance | Op::GetState | Op::SetState => self.control_kit(op, id, line),
         };
         if let Err(error) = started {
@@ -145,11 +151,12 @@ impl Bridge {
             pulse,
             methods: host.methods,
             durable: host.durable,
+            blocks_when_parked: host.blocks_when_parked,
             types: host.types.into_iter().map(Into::into).collect(),
             program: self.program.clone(),
         };
         if host.test {
-            let kit = TestKit::new(handlers);
+            let kit = TestKit::new(handlers).with_replay(!host.no_replay);
             self.route = Ok(Route::Test(kit.store.clone()));
             self.kit = Some(Arc::new(kit));
             self.spawn(id, async { Ok(Vec::new()) });
@@ -158,6 +165,13 @@ impl Bridge {
         let (client, service) = self.cluster.clone()?;
         let drain = self.drain.clone();
         self.spawn(id, async move {
+            match drain
+                .run_until_cancelled(check_replay(&client, &service, &handlers))
+                .await
+            {
+                Some(checked) => checked?,
+                None => return Ok(Vec::new()),
+            }
             let mut options = MemberOptions::from_env_with(client, service).await?;
             if let Some(timeout_ms) = host.handler_timeout_ms {
                 options.handler_timeout = Duration::from_millis(timeout_ms);
@@ -178,35 +192,74 @@ impl Bridge {
             self.spawn(id, async move { route.call(call.into(), deadline).await });
             return Ok(());
         };
+        self.spawn_step(id, parent, |origin| async move {
+            origin.steps.call(&origin.invocation, sequence, call.into()).await
+        })
+    }
+
+    /// Starts a step of the invocation `parent`.
+    fn spawn_step<F>(
+        &mut self,
+        id: u64,
+        parent: u64,
+        step: impl FnOnce(Arc<Origin>) -> F,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
         let origin = self.program.origin(parent)?;
+        let program = self.program.clone();
+        let step = step(origin.clone());
         self.spawn(id, async move {
-            Route::nested(origin.0.as_ref(), &origin.1, sequence, call.into()).await
+            let outcome = step.await;
+            program.announce_live(parent, &origin).await;
+            outcome
         });
         Ok(())
     }
 
     fn step(&mut self, op: Op, id: u64, line: &[u8]) -> Result<(), Error> {
         let step: wire::Step = decode("the step", line)?;
-        let origin = self.program.origin(step.parent)?;
+        let time = Duration::from_millis(step.time_ms);
         let program = self.program.clone();
-        self.spawn(id, async move {
-            let (route, invocation) = &*origin;
-            let route = Route::for_step(route.as_ref(), invocation)?;
-            if matches!(op, Op::Sleep) {
-                return route
-                    .sleep(Duration::from_millis(step.time_ms))
-                    .await
-                    .map(|()| Vec::new());
-            }
-            let outcome = route
-                .run(invocation, &step.name, step.arguments.as_bytes(), || {
-                    program.execute(id)
-                })
-                .await;
-            program.executing.lock().remove(&id);
-            outcome
-        });
-        Ok(())
+        let waits = self.waits.clone();
+        match op {
+            Op::Sleep => self.spawn_step(id, step.parent, |origin| async move {
+                origin.steps.wait(&origin.invocation, None, time).await
+            }),
+            Op::Wait => self.spawn_step(id, step.parent, |origin| {
+                let abandoned = waits.lock().entry(id).or_default().clone();
+                async move {
+                    let wait = origin.steps.wait(&origin.invocation, Some(&step.name), time);
+                    let outcome = abandoned.run_until_cancelled(wait).await;
+                    waits.lock().remove(&id);
+                    outcome.unwrap_or_else(|| Err(crate::steps::ended()))
+                }
+            }),
+            _ => self.spawn_step(id, step.parent, |origin| async move {
+                let arguments = step.arguments.as_bytes();
+                let execute = |key| program.execute(id, key);
+                let outcome = origin
+                    .steps
+                    .run(&origin.invocation, &step.name, arguments, step.options(), execute)
+                    .await;
+                program.executing.lock().remove(&id);
+                outcome
+            }),
+        }
+    }
+
+    fn note(&self, parent: u64, line: &[u8]) -> Result<(), Error> {
+        let note: wire::Note = decode("the note", line)?;
+        let steps = &self.program.origin(parent)?.steps;
+        if let Some(patch) = &note.patch {
+            steps.patched(patch, note.deprecated);
+        }
+        if note.allow_cancel {
+            steps.allow_cancel();
+        }
+        note.progress
+            .map_or(Ok(()), |progress| steps.set_progress(progress.into_bytes()))
     }
 
     fn control_request(&mut self, op: Op, id: u64, line: &[u8]) -> Result<(), Error> {
@@ -219,6 +272,7 @@ impl Bridge {
         self.spawn(id, async move {
             match (op, timeout_ms) {
                 (Op::CancelRequest, _) => route.cancel(&entity, &request_id).await.map(|()| Vec::new()),
+                (Op::Progress, _) => Ok(route.result(&entity, &request_id).await?.progress),
                 (_, None) => outcome_of(route.result(&entity, &request_id).await?),
                 (_, Some(timeout_ms)) => {
                     route
@@ -246,147 +300,5 @@ impl Bridge {
             Ok(Vec::new())
         });
         Ok(())
-    }
-}
-
-/// The process at the other end, with the handlers that it is running.
-struct Program {
-    output: mpsc::Sender<Vec<u8>>,
-    running: Mutex<BTreeMap<u64, Running>>,
-    /// The `run` steps whose functions it is executing, by the ID of their requests.
-    executing: Mutex<BTreeMap<u64, oneshot::Sender<Outcome>>>,
-    last_id: AtomicU64,
-}
-
-type Origin = Arc<(Option<Route>, Invocation)>;
-
-struct Running {
-    /// What the handler's own calls need.
-    origin: Origin,
-    done: oneshot::Sender<Result<Effects, HandlerError>>,
-}
-
-fn decode_done(line: &[u8]) -> Result<Effects, HandlerError> {
-    decode::<wire::Done>("the handler's effects", line).map_or_else(
-        |error| Err(HandlerError::Failed(error.message)),
-        wire::Done::into_result,
-    )
-}
-
-impl Program {
-    fn origin(&self, id: u64) -> Result<Origin, Error> {
-        let origin = self.running.lock().get(&id).map(|running| running.origin.clone());
-        origin.ok_or_else(|| Error::new(ErrorKind::Invalid, "the calling handler has ended"))
-    }
-
-    /// Makes the program execute the function of its step `id` once.
-    async fn execute(&self, id: u64) -> Outcome {
-        let (executed, outcome) = oneshot::channel();
-        self.executing.lock().insert(id, executed);
-        if self.output.send(Output::Execute { id }.line()).await.is_ok()
-            && let Ok(outcome) = outcome.await
-        {
-            return outcome;
-        }
-        // The bridge is ending, which must not be recorded as the step's failure.
-        std::future::pending().await
-    }
-
-    fn finish_step(&self, id: u64, line: &[u8]) {
-        if let Some(executed) = self.executing.lock().remove(&id) {
-            let _ = executed.send(
-                decode_done(line)
-                    .map(|effects| effects.response)
-                    .map_err(Error::from),
-            );
-        }
-    }
-
-    fn finish(&self, id: u64, line: &[u8]) {
-        let result = decode_done(line);
-        // A handler that has timed out is no longer registered.
-        if let Some(running) = self.running.lock().remove(&id) {
-            let _ = running.done.send(result);
-        }
-    }
-}
-
-/// Cancels an invocation if it is dropped before the program has finished it.
-struct CancelOnDrop<'a>(&'a Program, u64);
-
-impl Drop for CancelOnDrop<'_> {
-    fn drop(&mut self) {
-        let CancelOnDrop(program, id) = *self;
-        if let Some(running) = program.running.lock().remove(&id) {
-            let journal = running.origin.1.router.as_ref().and_then(Router::journal);
-            let quiet = journal.is_some_and(|journal| journal.is_interrupted());
-            // If the queue is full, the handler runs on and its result is ignored.
-            let _ = program.output.try_send(Output::Cancel { id, quiet }.line());
-        }
-    }
-}
-
-struct ProgramHandlers {
-    pulse: Option<Pulse>,
-    types: Vec<TypeInfo>,
-    methods: Vec<String>,
-    durable: BTreeSet<String>,
-    program: Arc<Program>,
-}
-
-#[tonic::async_trait]
-impl Handlers for ProgramHandlers {
-    fn types(&self) -> Vec<TypeInfo> {
-        self.types.clone()
-    }
-
-    fn methods(&self) -> Vec<String> {
-        self.methods.clone()
-    }
-
-    fn is_durable(&self, kind: &str, method: &str) -> bool {
-        !self.durable.is_empty() && self.durable.contains(&format!("{kind}.{method}"))
-    }
-
-    async fn wait_until_running(&self) {
-        if let Some(pulse) = &self.pulse {
-            pulse.wait().await;
-        }
-    }
-
-    async fn invoke(&self, mut invocation: Invocation) -> Result<Effects, HandlerError> {
-        let state = invocation.state.take();
-        let payload = std::mem::take(&mut invocation.payload);
-        let text = state
-            .as_ref()
-            .map(|state| str::from_utf8(&state.data))
-            .transpose();
-        let id = self.program.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let line = Output::Invoke {
-            id,
-            entity: &invocation.entity,
-            schema: state.as_ref().map_or(0, |state| state.schema),
-            state: text.map_err(|_| HandlerError::Failed("the state is not UTF-8".to_owned()))?,
-            method: &invocation.method,
-            payload: str::from_utf8(&payload)
-                .map_err(|_| HandlerError::Invalid("the argument is not UTF-8".to_owned()))?,
-            sender: &invocation.sender,
-            request_id: &invocation.request_id,
-            traceparent: &invocation.traceparent,
-            tracestate: &invocation.tracestate,
-            read_only: invocation.is_read_only,
-        }
-        .line();
-        let (done, result) = oneshot::channel();
-        let origin = Arc::new((Route::of(&invocation), invocation));
-        self.program.running.lock().insert(id, Running { origin, done });
-        let _cancel = CancelOnDrop(&self.program, id);
-        if self.program.output.send(line).await.is_ok()
-            && let Ok(result) = result.await
-        {
-            return result;
-        }
-        // The bridge is ending. That is no failure of the handler, and must not be committed as one.
-        std::future::pending().await
     }
 }

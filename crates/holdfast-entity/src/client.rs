@@ -1,10 +1,10 @@
 //! Typed calls of entities, with JSON arguments and responses.
 
 use crate::entity::millis;
-use crate::error::Outcome;
-use crate::testing::{self, Store};
+use crate::error::{Outcome, with_class};
+use crate::testing::Store;
 use crate::v1::{self, EntityCallKind};
-use crate::{Error, ErrorKind, Invocation, Router};
+use crate::{Error, ErrorKind, Router};
 use holdfast_api::Backoff;
 use holdfast_client::{Client, ServiceName};
 use serde::Serialize;
@@ -143,6 +143,37 @@ impl Entities {
         self.request(call).await
     }
 
+    /// Gives a request a value for its [`Context::wait_for`](crate::Context::wait_for), and returns once that is stored. An empty
+    /// `request_id` selects the entity's current or next request.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the request has ended or is unknown.
+    pub async fn signal(
+        &self,
+        entity: &str,
+        request_id: &str,
+        name: &str,
+        value: impl Serialize,
+    ) -> Result<(), Error> {
+        let mut call = new_call(EntityCallKind::CallSignal, entity, name, value)?;
+        request_id.clone_into(&mut call.signaled_request_id);
+        self.request(call).await
+    }
+
+    /// Returns what a request's handler has [published](crate::Context::set_progress) last, or `None` if it has ended or has
+    /// published nothing.
+    pub async fn progress<P: DeserializeOwned>(
+        &self,
+        entity: &str,
+        request_id: &str,
+    ) -> Result<Option<P>, Error> {
+        decode(
+            "the progress",
+            &self.route.result(entity, request_id).await?.progress,
+        )
+    }
+
     /// Waits for the result of a call or a one-way message that was made [with a request ID](Entities::with_request_id).
     ///
     /// # Errors
@@ -152,7 +183,8 @@ impl Entities {
         let response = self
             .route
             .wait_for_result(entity, request_id, deadline(self.timeout))
-            .await?;
+            .await
+            .map_err(Error::without_class)?;
         decode("the response", &response)
     }
 
@@ -166,7 +198,7 @@ impl Entities {
         if result.state() != v1::RequestState::RequestDone {
             return Ok(None);
         }
-        decode("the response", &outcome_of(result)?).map(Some)
+        decode("the response", &outcome_of(result).map_err(Error::without_class)?).map(Some)
     }
 
     /// Removes a pending one-way message, or asks a running handler to end: its current sleep or its next step then
@@ -174,7 +206,7 @@ impl Entities {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the request has ended or is unknown.
+    /// `Invalid` if the request has ended or is unknown, or if its handler [may be compensating](crate::Context::allow_cancel).
     pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
         self.route.cancel(entity, request_id).await
     }
@@ -185,7 +217,11 @@ impl Entities {
         call.tracestate.clone_from(&self.tracestate);
         decode(
             "the response",
-            &self.route.call(call, deadline(self.timeout)).await?,
+            &self
+                .route
+                .call(call, deadline(self.timeout))
+                .await
+                .map_err(Error::without_class)?,
         )
     }
 }
@@ -204,87 +240,10 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Returns the route for a handler's own calls. It must be called from the handler's task.
-    pub fn of(invocation: &Invocation) -> Option<Route> {
-        let cluster = invocation.router.clone().map(Route::Cluster);
-        cluster.or_else(|| testing::current().map(Route::Test))
-    }
-
     pub async fn call(&self, call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
         match self {
-            Route::Cluster(router) => router.call(call, deadline).await,
+            Route::Cluster(router) => router.call_with_class(call, deadline).await,
             Route::Test(store) => store.call(call, deadline).await,
-        }
-    }
-
-    /// Makes a handler's call number `sequence`.
-    pub async fn nested(
-        route: Option<&Route>,
-        invocation: &Invocation,
-        sequence: u32,
-        call: v1::EntityCall,
-    ) -> Outcome {
-        if invocation.is_read_only && call.kind() != EntityCallKind::CallRead {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                "a read-only call can make only read-only calls",
-            ));
-        }
-        let call = invocation.nested(sequence, call);
-        match route.ok_or_else(no_route)? {
-            Route::Cluster(router) => router.call(call, invocation.deadline).await,
-            Route::Test(store) => {
-                store
-                    .step(invocation, || store.call(call.clone(), invocation.deadline))
-                    .await
-            }
-        }
-    }
-
-    /// Returns the route for a handler's [`Route::run`] and [`Route::sleep`].
-    pub fn for_step<'a>(route: Option<&'a Route>, invocation: &Invocation) -> Result<&'a Route, Error> {
-        if invocation.is_read_only {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                "a read-only call can neither run a step nor sleep",
-            ));
-        }
-        route.ok_or_else(no_route)
-    }
-
-    pub async fn run<F: Future<Output = Outcome>>(
-        &self,
-        invocation: &Invocation,
-        name: &str,
-        arguments: &[u8],
-        action: impl FnMut() -> F,
-    ) -> Outcome {
-        let invalid = |message| Error::new(ErrorKind::Invalid, message);
-        crate::router::check_size(
-            "a step's name",
-            name.len(),
-            crate::limits::ENTITY_REQUEST_ID_BYTES,
-        )
-        .map_err(invalid)?;
-        match self {
-            Route::Cluster(router) => {
-                router
-                    .journal()
-                    .ok_or_else(no_route)?
-                    .run(name, crate::request::payload_digest(arguments), action)
-                    .await
-            }
-            Route::Test(store) => store.step(invocation, action).await,
-        }
-    }
-
-    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
-        match self {
-            Route::Cluster(router) => router.journal().ok_or_else(no_route)?.sleep(time).await,
-            Route::Test(store) => {
-                store.skip(time);
-                Ok(())
-            }
         }
     }
 
@@ -329,21 +288,16 @@ impl Route {
     pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
         match self {
             Route::Cluster(router) => router.source().cancel(entity, request_id).await,
-            Route::Test(store) => store.cancel(entity, request_id),
+            Route::Test(store) => store.cancel(entity, request_id).await,
         }
     }
 }
 
-fn no_route() -> Error {
-    Error::new(
-        ErrorKind::Invalid,
-        "the handler runs in neither a member nor a test kit",
-    )
-}
-
 /// Returns the outcome of a request, which is `Unavailable` if it has not ended.
 pub(crate) fn outcome_of(result: v1::EntityResult) -> Outcome {
-    result.error.map_or(Ok(result.payload), |error| Err(error.into()))
+    result
+        .error
+        .map_or(Ok(result.payload), |error| Err(with_class(error)))
 }
 
 pub(crate) fn deadline(timeout: Duration) -> Instant {

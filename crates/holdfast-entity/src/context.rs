@@ -1,7 +1,8 @@
 //! What a handler can do besides changing its state.
 
-use crate::client::{Route, decode, encode, new_call};
-use crate::entity::{classify, millis};
+use crate::client::{decode, encode, new_call};
+use crate::entity::{assert_identifier, classify, millis};
+use crate::steps::{RunOptions, Steps};
 use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
 use crate::{Effects, Error, Invocation, Supervision};
 use serde::Serialize;
@@ -11,12 +12,12 @@ use std::time::Duration;
 
 /// A handler's access to other entities, timers and supervision. Entities are named `TYPE/ID`.
 ///
-/// [`Context::call`], [`Context::read`], [`Context::run`] and [`Context::sleep`] are *steps*. They happen immediately, and
-/// a repeated handler gets their recorded results. Everything else is committed atomically with the state, and only if the
-/// handler succeeds.
+/// [`Context::call`], [`Context::read`], [`Context::run`], [`Context::sleep`] and [`Context::wait_for`] are *steps*. They
+/// happen immediately, and a repeated handler gets their recorded results. Everything else is committed atomically with the
+/// state, and only if the handler succeeds.
 pub struct Context {
     invocation: Invocation,
-    route: Option<Route>,
+    steps: Steps,
     calls: AtomicU32,
     effects: Effects,
 }
@@ -24,7 +25,7 @@ pub struct Context {
 impl Context {
     pub(crate) fn new(invocation: Invocation) -> Context {
         Context {
-            route: Route::of(&invocation),
+            steps: Steps::of(&invocation),
             invocation,
             calls: AtomicU32::new(0),
             effects: Effects::default(),
@@ -50,8 +51,8 @@ impl Context {
         Some(self.invocation.sender.as_str()).filter(|sender| !sender.is_empty())
     }
 
-    /// Identifies the call or the message within this entity. A handler can run more than once with the same
-    /// ID, so use it with [`Context::entity`] as the idempotency key of effects outside Holdfast.
+    /// Identifies the call or the message within this entity. It is the caller's request ID if there is one, and the same in
+    /// every run. For effects outside Holdfast, use the key that [`Step::run`] provides.
     pub fn request_id(&self) -> &str {
         &self.invocation.request_id
     }
@@ -102,15 +103,17 @@ impl Context {
         R: Serialize + DeserializeOwned,
         F: Future<Output = crate::Result<R>>,
     {
-        let perform = || {
-            let result = action();
-            async { encode("the result", &result.await.map_err(classify)?) }
-        };
-        let route = Route::for_step(self.route.as_ref(), &self.invocation)?;
-        decode(
-            "the result",
-            &route.run(&self.invocation, name, &[], perform).await?,
-        )
+        self.step(name).run(|_| action()).await
+    }
+
+    /// Prepares a [`Context::run`] that gets an idempotency key, or has an argument, attempts or a timeout of its own.
+    pub fn step<'a>(&'a self, name: &'a str) -> Step<'a> {
+        Step {
+            context: self,
+            name,
+            argument: Ok(Vec::new()),
+            options: RunOptions::default(),
+        }
     }
 
     /// Waits, also across restarts. For longer than a second, the handler leaves memory and is then repeated up to here.
@@ -120,15 +123,60 @@ impl Context {
     ///
     /// `Rejected` if the request [was cancelled](Error::is_cancelled).
     pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
-        Route::for_step(self.route.as_ref(), &self.invocation)?
-            .sleep(time)
-            .await
+        self.steps.wait(&self.invocation, None, time).await.map(drop)
+    }
+
+    /// Waits like [`Context::sleep`] for the signal `name`, which a caller [sends](crate::Entities::signal) to this request. One that
+    /// has arrived earlier is taken immediately. `Duration::MAX` waits for ever.
+    ///
+    /// # Errors
+    ///
+    /// `Rejected` if it [times out](Error::is_timed_out) or the request [was cancelled](Error::is_cancelled), and `Invalid` if the
+    /// value has another type.
+    pub async fn wait_for<T: DeserializeOwned>(&self, name: &str, timeout: Duration) -> Result<T, Error> {
+        decode(
+            "the signal",
+            &self.steps.wait(&self.invocation, Some(name), timeout).await?,
+        )
+    }
+
+    /// Publishes up to 4 KiB that callers can [read](crate::Entities::progress) from the next step on, until the handler has ended.
+    pub fn set_progress(&self, progress: impl Serialize) -> Result<(), Error> {
+        self.steps.set_progress(encode("the progress", &progress)?)
+    }
+
+    /// Returns whether to take the new branch of a change to this handler's steps. It is false for an invocation that the old code
+    /// has taken past this point.
+    ///
+    /// # Panics
+    ///
+    /// Unless `name` is 1 to 64 ASCII letters, digits, dashes or underscores.
+    pub fn patched(&self, name: &str) -> bool {
+        assert_identifier("a patch", name);
+        self.steps.patched(name, false)
+    }
+
+    /// Replaces [`Context::patched`] and the old branch once no invocation takes that. It can itself be removed once those that
+    /// began before it have ended.
+    ///
+    /// # Panics
+    ///
+    /// Like [`Context::patched`].
+    pub fn deprecate_patch(&self, name: &str) {
+        assert_identifier("a patch", name);
+        self.steps.patched(name, true);
+    }
+
+    /// Says that the errors so far are dealt with. After an error a handler is presumed to compensate, and until this, a cancellation
+    /// ends only its sleeps and waits.
+    pub fn allow_cancel(&self) {
+        self.steps.allow_cancel();
     }
 
     async fn request<R: DeserializeOwned>(&self, call: v1::EntityCall) -> Result<R, Error> {
         let sequence = self.calls.fetch_add(1, Ordering::Relaxed);
-        let response = Route::nested(self.route.as_ref(), &self.invocation, sequence, call).await?;
-        decode("the response", &response)
+        let response = self.steps.call(&self.invocation, sequence, call).await;
+        decode("the response", &response.map_err(Error::without_class)?)
     }
 
     /// Sends a one-way message. It takes effect once, after this entity's earlier messages to `entity`.
@@ -170,7 +218,7 @@ impl Context {
         self.push(Action::ActionSpawn, child).supervision = Some(policy.into());
     }
 
-    /// Stops a child. It keeps its state and its messages, and calls of it fail.
+    /// Stops a child and its descendants. They keep their state and their messages, and calls of them fail.
     pub fn stop(&mut self, child: &str) {
         self.push(Action::ActionStop, child);
     }
@@ -223,5 +271,55 @@ impl Context {
             ..Default::default()
         });
         self.effects.actions.last_mut().expect("an action was just added")
+    }
+}
+
+/// An effect outside Holdfast, from [`Context::step`].
+#[must_use]
+pub struct Step<'a> {
+    context: &'a Context,
+    name: &'a str,
+    argument: Result<Vec<u8>, Error>,
+    options: RunOptions,
+}
+
+impl Step<'_> {
+    /// Says what the effect is for, such as the payee. In a durable handler, a recorded result is then returned only for the same
+    /// argument, and the key depends on it. Steps with one name are otherwise told apart only by their order.
+    pub fn argument(mut self, argument: impl Serialize) -> Self {
+        self.argument = encode("the step's argument", &argument);
+        self
+    }
+
+    /// Sets the number of tries. Default: `max_attempts` in a durable handler, and otherwise 1.
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.options.attempts = Some(attempts);
+        self
+    }
+
+    /// Sets the time that one try may take. Default: that of a handler.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = Some(timeout);
+        self
+    }
+
+    /// Like [`Context::run`]. `action` gets an idempotency key for the other system, which is the same in every try, also after a
+    /// restore, and differs for any other work.
+    pub async fn run<R, F>(self, mut action: impl FnMut(String) -> F) -> Result<R, Error>
+    where
+        R: Serialize + DeserializeOwned,
+        F: Future<Output = crate::Result<R>>,
+    {
+        let perform = |key| {
+            let result = action(key);
+            async { encode("the result", &result.await.map_err(classify)?) }
+        };
+        let Context {
+            steps, invocation, ..
+        } = self.context;
+        let result = steps
+            .run(invocation, self.name, &self.argument?, self.options, perform)
+            .await;
+        decode("the result", &result.map_err(Error::without_class)?)
     }
 }

@@ -136,6 +136,7 @@ pub struct EntityType<S> {
     pub(crate) info: TypeInfo,
     methods: BTreeMap<String, Method<S>>,
     pub(crate) durable: BTreeSet<String>,
+    pub(crate) blocks_when_parked: Option<bool>,
     migration: Option<Migration>,
 }
 
@@ -155,6 +156,7 @@ impl<S: State> EntityType<S> {
             },
             methods: BTreeMap::new(),
             durable: BTreeSet::new(),
+            blocks_when_parked: None,
             migration: None,
         }
     }
@@ -223,6 +225,13 @@ impl<S: State> EntityType<S> {
     /// Sets the policy for entities without a parent. Default: [`Supervision::Resume`].
     pub fn supervision(mut self, policy: Supervision) -> Self {
         self.info.supervision = policy.into();
+        self
+    }
+
+    /// Sets whether an entity's other calls, messages and timers wait while one of its requests is parked. Default: only if that is
+    /// for a durable handler that has waited for a signal or has a patch.
+    pub fn block_when_parked(mut self, blocks: bool) -> Self {
+        self.blocks_when_parked = Some(blocks);
         self
     }
 
@@ -329,7 +338,7 @@ impl<S: State> EntityType<S> {
     }
 }
 
-fn assert_identifier(what: &str, name: &str) {
+pub(crate) fn assert_identifier(what: &str, name: &str) {
     if let Err(rule) = limits::check_identifier(what, name) {
         panic!("{rule}, got {name:?}");
     }

@@ -2,6 +2,10 @@
 
 use crate::v1::{self, EntityErrorKind};
 
+/// Encloses `EntityError.class_info` at the start of a message while that is inside the crate, because [`Error`](struct@Error) cannot
+/// gain a field without breaking the programs that construct it.
+const CLASS_DELIMITER: char = '\u{1}';
+
 /// The class of an [`Error`](struct@Error).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
@@ -81,6 +85,26 @@ impl Error {
         self.kind == ErrorKind::Rejected && self.message == crate::limits::CANCELLED
     }
 
+    /// Returns whether this is the rejection with which [`Context::wait_for`](crate::Context::wait_for) ends at its timeout.
+    pub fn is_timed_out(&self) -> bool {
+        self.kind == ErrorKind::Rejected && self.message == crate::limits::TIMED_OUT
+    }
+
+    /// Separates the class of another SDK's rejection from its message.
+    fn split_class(&self) -> (&str, &str) {
+        let rest = self
+            .message
+            .strip_prefix(CLASS_DELIMITER)
+            .filter(|_| self.kind == ErrorKind::Rejected);
+        rest.and_then(|rest| rest.split_once(CLASS_DELIMITER))
+            .unwrap_or(("", &self.message))
+    }
+
+    /// Returns the error as a Rust program sees it.
+    pub(crate) fn without_class(self) -> Error {
+        Error::new(self.kind, self.split_class().1)
+    }
+
     /// Returns whether another try of a step could end differently.
     pub(crate) fn is_transient(&self) -> bool {
         !matches!(
@@ -105,11 +129,24 @@ impl From<v1::EntityError> for Error {
     }
 }
 
+/// Like the conversion, but keeps the class.
+pub(crate) fn with_class(error: v1::EntityError) -> Error {
+    match error.class_info.as_str() {
+        "" => error.into(),
+        class => Error::new(
+            error.kind().into(),
+            format!("{CLASS_DELIMITER}{class}{CLASS_DELIMITER}{}", error.message),
+        ),
+    }
+}
+
 impl From<Error> for v1::EntityError {
     fn from(error: Error) -> v1::EntityError {
+        let (class, message) = error.split_class();
         v1::EntityError {
             kind: EntityErrorKind::from(error.kind).into(),
-            message: error.message,
+            message: message.to_owned(),
+            class_info: class.to_owned(),
         }
     }
 }
@@ -154,5 +191,5 @@ pub(crate) fn to_response(outcome: Outcome) -> v1::OwnerResponse {
 pub(crate) fn from_response(response: v1::OwnerResponse) -> Outcome {
     response
         .error
-        .map_or(Ok(response.payload), |error| Err(error.into()))
+        .map_or(Ok(response.payload), |error| Err(with_class(error)))
 }

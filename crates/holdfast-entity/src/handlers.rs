@@ -38,6 +38,12 @@ pub trait Handlers: Send + Sync + 'static {
         false
     }
 
+    /// Returns the choice of the type `kind`; see [`EntityType::block_when_parked`](crate::EntityType::block_when_parked).
+    fn blocks_when_parked(&self, kind: &str) -> Option<bool> {
+        let _ = kind;
+        None
+    }
+
     /// Completes once the code can run. Until then the member sends no heartbeat, and so loses its shards. Only
     /// handlers that run in another process need this.
     async fn wait_until_running(&self) {}

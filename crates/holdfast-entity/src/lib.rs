@@ -9,9 +9,14 @@ mod context;
 mod entity;
 mod error;
 mod handlers;
+mod keys;
 mod member;
+mod rehearsal;
+mod replay;
+mod replay_check;
 mod request;
 mod router;
+mod steps;
 mod testing;
 mod ticket;
 mod trace;
@@ -19,7 +24,7 @@ mod typed;
 
 pub use app::App;
 pub use client::Entities;
-pub use context::Context;
+pub use context::{Context, Step};
 pub use entity::{EntityType, Handler, Notification, Result, State, Supervision, reject};
 pub use error::{Error, ErrorKind};
 pub use handlers::{
@@ -30,6 +35,7 @@ pub use holdfast_api::id::entity as limits;
 /// The messages of `holdfast.v1`.
 pub use holdfast_api::v1;
 pub use member::{Incoming, Member, MemberOptions, MemberStats};
+pub use replay_check::check_replay;
 pub use request::{message_outcome, message_update};
 pub use router::{RouteSource, Router, RouterOptions, check_call};
 pub use testing::TestKit;

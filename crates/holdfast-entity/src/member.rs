@@ -11,6 +11,7 @@
 mod actor;
 mod batch;
 mod cache;
+mod effects;
 mod handover;
 mod journal;
 mod membership;
@@ -23,8 +24,8 @@ mod table;
 mod wakes;
 
 pub(crate) use journal::Journal;
-pub(crate) use options::client_from_env;
 pub use options::{Incoming, MemberOptions};
+pub(crate) use options::{client_from_env, service_from_env};
 
 use crate::limits::{self, ENTITY_METHODS, ENTITY_TYPES};
 use crate::{Error, ErrorKind, Handlers, Router, RouterOptions, SINGLETON_ID, TypeInfo, v1};
@@ -42,7 +43,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use wakes::Wakes;
 
-/// How long a stopping member waits for its shards to move, and for its handlers to return.
+/// How long a stopping member waits for its shards to move, and for its handlers to return. It waits longer for running steps.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then waits for the calls in flight. Their callers retry elsewhere.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -89,9 +90,11 @@ struct Runtime {
     handler_timeout: Duration,
     /// The handlers, as `TYPE.METHOD`.
     methods: Vec<String>,
-    /// The types and handlers that were asked for, and that only other members have, with the last time of that.
+    /// The types and handlers that were asked for, and that only other members have, with the last time of that. Also the patches
+    /// that it lacks, with the first time.
     missing: Mutex<BTreeMap<String, Instant>>,
     isolation: actor::Isolation,
+    effects: effects::RunningEffects,
     metrics: Metrics,
     wakes: Wakes,
     /// Cancelled when the member begins to drain.
@@ -141,7 +144,7 @@ impl Member {
         self.0.membership.wait_for(|_| true).await;
     }
 
-    /// Serves until `shutdown` completes, and then until the member's shards have moved. Dropping the future stops the
+    /// Serves until `shutdown` completes, and then until the member's shards have moved and its steps have ended. Dropping the future stops the
     /// member abruptly, like a crash. Handlers share the caller's Tokio runtime, and must not block its threads.
     ///
     /// # Errors
@@ -174,6 +177,7 @@ impl Member {
                 .unwrap_or_default(),
             missing: Mutex::default(),
             isolation: actor::Isolation::default(),
+            effects: effects::RunningEffects::default(),
             metrics: Metrics::new(types.keys()),
             shared: self.0.clone(),
             handlers,
@@ -201,6 +205,7 @@ impl Member {
             runtime.draining.run_until_cancelled(shutdown).await;
             runtime.draining.cancel();
             let _ = timeout(DRAIN_TIMEOUT, self.0.membership.drain(self.0.id)).await;
+            runtime.effects.finish().await;
             closing.cancel();
             let _ = timeout(CLOSE_TIMEOUT, server.join_next()).await;
         };
@@ -229,6 +234,11 @@ impl Shared {
     /// Whether the controllers know invocations.
     fn has_journals(&self) -> bool {
         self.membership.view().is_some_and(|view| view.has_journals)
+    }
+
+    /// Whether they know signals, and what came with them.
+    fn has_signals(&self) -> bool {
+        self.membership.view().is_some_and(|view| view.has_signals)
     }
 
     fn max_attempts(&self) -> u32 {

@@ -28,7 +28,11 @@ pub(crate) fn digest(call: &v1::EntityCall) -> u64 {
     if !call.chain.is_empty() {
         return 0;
     }
-    hash(format!("{} {} {}", call.kind, call.method, payload_digest(&call.payload)).as_bytes())
+    let mut text = format!("{} {} {}", call.kind, call.method, payload_digest(&call.payload));
+    if call.kind() == v1::EntityCallKind::CallSignal {
+        text = format!("{text} {}", call.signaled_request_id);
+    }
+    hash(text.as_bytes())
 }
 
 /// Returns the request of a call as the controllers look it up.
@@ -97,9 +101,13 @@ pub(crate) fn commit_error(result: &v1::UpdateResult) -> Error {
     Error::new(kind, result.message.as_str())
 }
 
-/// Returns the update that stores a caller's one-way message, without an epoch. A controller commits it itself while the
+/// Returns the update that stores a caller's one-way message or signal, without an epoch. A controller commits it itself while the
 /// entity has no owner.
 pub fn message_update(call: &v1::EntityCall) -> v1::EntityUpdate {
+    let (kind, request_id) = match call.kind() {
+        v1::EntityCallKind::CallSignal => (v1::EntityActionKind::ActionSignal, &call.signaled_request_id),
+        _ => (v1::EntityActionKind::ActionSend, &call.request_id),
+    };
     v1::EntityUpdate {
         entity: call.entity.clone(),
         responses: vec![remember(call, digest(call), &Ok(Vec::new()))],
@@ -107,7 +115,8 @@ pub fn message_update(call: &v1::EntityCall) -> v1::EntityUpdate {
             method: call.method.clone(),
             payload: call.payload.clone(),
             delay_ms: call.delay_ms,
-            request_id: call.request_id.clone(),
+            kind: kind.into(),
+            request_id: request_id.clone(),
             ..Default::default()
         }],
         ..Default::default()

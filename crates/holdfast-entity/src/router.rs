@@ -15,6 +15,7 @@ use holdfast_api::Backoff;
 use holdfast_client::{Client, Dialer, ServiceName};
 use holdfast_tls::Tls;
 use routes::{Owner, RouteCache, Routes};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The age up to which routes count as current after a failed attempt.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of members that may vanish during a read-only call before it is given up, because its handler may be the cause.
+const READ_INTERRUPTIONS: usize = 2;
 
 /// Where a [`Router`] gets an application's routes.
 #[tonic::async_trait]
@@ -134,6 +137,8 @@ pub(crate) struct Attempts {
     pub is_journaled: bool,
     is_busy: bool,
     may_have_effect: bool,
+    /// The members that were sent the call and have not responded.
+    interrupted_by: BTreeSet<u64>,
     last_error: Option<Error>,
 }
 
@@ -163,8 +168,8 @@ impl Router {
         }
     }
 
-    pub(crate) fn journal(&self) -> Option<&Journal> {
-        self.journal.as_deref()
+    pub(crate) fn journal(&self) -> Option<&Arc<Journal>> {
+        self.journal.as_ref()
     }
 
     pub(crate) fn source(&self) -> &dyn RouteSource {
@@ -205,7 +210,13 @@ impl Router {
     /// # Errors
     ///
     /// `Unavailable` if the outcome is unknown, as it is at `deadline`. After any other error, the call has had no effect.
-    pub async fn call(&self, mut call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
+    pub async fn call(&self, call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
+        self.call_with_class(call, deadline)
+            .await
+            .map_err(Error::without_class)
+    }
+
+    pub(crate) async fn call_with_class(&self, mut call: v1::EntityCall, deadline: Instant) -> Outcome {
         check_call(&call)?;
         if let Some(journal) = &self.journal {
             return Box::pin(journal.call(self, call, deadline)).await;
@@ -248,6 +259,16 @@ impl Router {
                 },
                 None => Error::new(ErrorKind::NotOwner, "no member owns the entity's shard"),
             };
+            if call.kind() != EntityCallKind::CallWake
+                && !is_write(call)
+                && attempts.interrupted_by.len() >= READ_INTERRUPTIONS
+            {
+                let message = format!(
+                    "{READ_INTERRUPTIONS} members vanished while they read {}: {error}",
+                    call.entity
+                );
+                return Err(Error::new(ErrorKind::Unavailable, message));
+            }
             if std::mem::take(&mut attempts.is_busy) {
                 if attempts.detaches {
                     return Err(error);
@@ -282,7 +303,7 @@ impl Router {
                 .owner(&call.entity)
                 .is_none_or(|owner| owner.member.expired);
             if is_unowned
-                && call.kind() == EntityCallKind::CallSend
+                && is_one_way(call)
                 && let Some(outcome) = Box::pin(self.store_message(call, attempts)).await
             {
                 return outcome;
@@ -331,9 +352,16 @@ impl Router {
                 ticket: routes.ticket.clone(),
                 timeout_ms: u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX),
                 is_new: std::mem::take(&mut attempts.is_new),
+                interrupted: !attempts.interrupted_by.is_empty(),
             };
             attempts.may_have_effect |= is_write(call);
+            attempts.interrupted_by.insert(owner.member.id);
             let response = owner.send(connection, request).await?;
+            attempts.interrupted_by.remove(&owner.member.id);
+            // A handler waits for an operator's retry. Any other caller would only wait out its timeout.
+            if response.parked && call.chain.is_empty() {
+                return Ok(from_response(response));
+            }
             attempts.is_journaled = response.journaled;
             attempts.is_busy = response.running || response.busy;
             let error = match from_response(response) {
@@ -365,11 +393,13 @@ impl Router {
     }
 }
 
+/// Whether the call is answered once it is stored.
+pub(crate) fn is_one_way(call: &v1::EntityCall) -> bool {
+    matches!(call.kind(), EntityCallKind::CallSend | EntityCallKind::CallSignal)
+}
+
 pub(crate) fn is_write(call: &v1::EntityCall) -> bool {
-    matches!(
-        call.kind(),
-        EntityCallKind::CallDurable | EntityCallKind::CallSend
-    )
+    call.kind() == EntityCallKind::CallDurable || is_one_way(call)
 }
 
 pub(crate) fn check_size(what: &str, size: usize, limit: usize) -> Result<(), String> {
@@ -393,7 +423,11 @@ pub fn check_call(call: &v1::EntityCall) -> Result<(), Error> {
             limits::check_identifier("a method", &call.method)?;
         }
         check_size("the payload", call.payload.len(), ENTITY_PAYLOAD_BYTES)?;
-        check_size("the request ID", call.request_id.len(), ENTITY_REQUEST_ID_BYTES)?;
+        check_size(
+            "the request ID",
+            call.request_id.len().max(call.signaled_request_id.len()),
+            ENTITY_REQUEST_ID_BYTES,
+        )?;
         if call.chain.len() > ENTITY_DEPTH {
             return Err(format!(
                 "a chain of calls can have at most {ENTITY_DEPTH} entities"
@@ -405,9 +439,7 @@ pub fn check_call(call: &v1::EntityCall) -> Result<(), Error> {
         Ok(kind)
     };
     let kind = check().map_err(|message| Error::new(ErrorKind::Invalid, message))?;
-    if !matches!(kind, EntityCallKind::CallSend | EntityCallKind::CallWake)
-        && call.chain.contains(&call.entity)
-    {
+    if !is_one_way(call) && kind != EntityCallKind::CallWake && call.chain.contains(&call.entity) {
         let message = format!("cycle of calls: {} -> {}", call.chain.join(" -> "), call.entity);
         return Err(Error::new(ErrorKind::Cycle, message));
     }

@@ -1,46 +1,46 @@
 //! Runs an application's handlers without a cluster.
 
+mod clock;
 mod records;
+mod run;
+
+pub(crate) use run::Run;
 
 use crate::client::{Route, decode, encode};
 use crate::entity::millis;
 use crate::error::{Outcome, to_response};
+use crate::steps::{CURRENT, Steps};
 use crate::v1::{self, EntityCallKind};
 use crate::{
     ACTIVATE, EXPIRE, Entities, Error, ErrorKind, FAILED, HandlerError, Handlers, Invocation, SINGLETON_ID,
     TERMINATED, TypeInfo, check_call, limits,
 };
+use clock::Task;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use records::{Message, Records, Request};
+use records::{Event, Message, Records, Request};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 /// Ends a [`TestKit::advance`] in which entities keep sending each other messages.
 const MAX_DELIVERIES: usize = 100_000;
 /// The time that the handler of a message may take.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The tries of a durable handler's step: the default of `max_attempts`.
-const STEP_TRIES: u32 = 5;
 
-tokio::task_local! {
-    static CURRENT: Arc<Store>;
-}
-
-/// Returns the kit that runs the current task's handler.
-pub(crate) fn current() -> Option<Arc<Store>> {
-    CURRENT.try_with(Arc::clone).ok()
-}
-
-/// An application in memory, with a manual clock. It dereferences to [`Entities`] for calls.
+/// An application in memory, with a virtual clock. It dereferences to [`Entities`] for calls.
 ///
-/// Messages and timers wait for [`TestKit::deliver`] or [`TestKit::advance`]. Unlike a cluster, the kit tries a
-/// message once, restarts and retries steps without a backoff, and does not limit the size of state and mailboxes. A
-/// handler's sleep moves the clock on and returns immediately.
+/// Messages and timers wait for [`TestKit::deliver`] or [`TestKit::advance`]. When all handlers wait and one only sleeps, the clock
+/// moves on by itself. A wait for a signal times out only as the clock is moved. Before each step of a durable handler, and before
+/// each sleep or wait of another, the kit replays the handler, and fails it if a cluster would park it.
+///
+/// Unlike a cluster, the kit tries a message once, restarts and retries steps without a backoff, and does not limit the size of state
+/// and mailboxes.
 pub struct TestKit {
     pub(crate) store: Arc<Store>,
     entities: Entities,
@@ -53,12 +53,21 @@ impl TestKit {
             types: app.types(),
             handlers: Box::new(app),
             records: Mutex::default(),
+            changed: Notify::new(),
         });
         let entities = Entities::over(Route::Test(store.clone()));
-        TestKit { store, entities }
+        TestKit { store, entities }.with_replay(true)
     }
 
-    /// Activates singletons, and delivers the messages that are due, including those that they cause.
+    /// Sets whether handlers are replayed, which repeats their code outside steps. Default: true.
+    #[must_use]
+    pub fn with_replay(self, replays: bool) -> TestKit {
+        self.store.records.lock().replays = replays;
+        self
+    }
+
+    /// Activates singletons, and delivers the messages that are due, including those that they cause. It returns when
+    /// their handlers have ended or wait for signals.
     ///
     /// # Errors
     ///
@@ -67,20 +76,27 @@ impl TestKit {
         self.advance(Duration::ZERO).await
     }
 
-    /// Like [`TestKit::deliver`], while the clock moves on by `time`: timers fire in order and state expires.
+    /// Like [`TestKit::deliver`], while the clock moves on by `time`: timers fire in order, waits time out and state expires.
     pub async fn advance(&self, time: Duration) -> Result<(), Error> {
         let store = &self.store;
-        let end = store.records.lock().now_ms.saturating_add(millis(time));
-        let mut outcome = Ok(());
+        let end = store.records.lock().clock.now_ms.saturating_add(millis(time));
+        let _driver = Driver::new(store);
         for info in store.types.iter().filter(|info| info.singleton) {
             let entity = format!("{}/{SINGLETON_ID}", info.name);
-            outcome = outcome.and(store.deliver(Message::system(&entity, ACTIVATE, "", "")).await);
+            let turn = store.records.lock().entry(&entity).turn.clone().try_lock_owned();
+            if let Ok(turn) = turn {
+                store.deliver(Message::system(&entity, ACTIVATE, "", ""), turn);
+            }
         }
         for _ in 0..MAX_DELIVERIES {
-            let Some(message) = store.records.lock().next_message(end) else {
-                return outcome;
-            };
-            outcome = outcome.and(store.deliver(message).await);
+            match store
+                .when_quiet(true, |records| Some(records.next_event(end)))
+                .await
+            {
+                Some(Event::Message(message, turn)) => store.deliver(message, turn),
+                Some(Event::Timer) => {}
+                None => return store.records.lock().failure.take().map_or(Ok(()), Err),
+            }
         }
         let message = format!("messages are still due after {MAX_DELIVERIES} deliveries");
         Err(Error::new(ErrorKind::Exhausted, message))
@@ -112,6 +128,36 @@ pub(crate) struct Store {
     handlers: Box<dyn Handlers>,
     types: Vec<TypeInfo>,
     records: Mutex<Records>,
+    /// Notified when a handler begins or ends, or one of its steps does.
+    changed: Notify,
+}
+
+/// Keeps the sleeps from moving the clock until it is dropped.
+struct Driver<'a>(&'a Store);
+
+impl Driver<'_> {
+    fn new(store: &Store) -> Driver<'_> {
+        store.records.lock().clock.drivers += 1;
+        Driver(store)
+    }
+}
+
+impl Drop for Driver<'_> {
+    fn drop(&mut self) {
+        self.0.change(|records| records.clock.drivers -= 1);
+    }
+}
+
+/// Counts a request as running until it is dropped.
+struct Running(Arc<Store>, u64);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.change(|records| {
+            records.clock.tasks.remove(&self.1);
+            records.clock.active_at = Some(Instant::now());
+        });
+    }
 }
 
 impl Store {
@@ -123,34 +169,96 @@ impl Store {
         self.records.lock().entry(entity).state = Some(v1::EntityState { schema, data });
     }
 
-    /// Performs a handler's step, and retries it if the handler is durable.
-    pub async fn step<F: Future<Output = Outcome>>(
-        &self,
-        invocation: &Invocation,
-        mut action: impl FnMut() -> F,
-    ) -> Outcome {
-        let kind = invocation.entity.split('/').next().unwrap_or_default();
-        let retries = if self.handlers.is_durable(kind, &invocation.method) {
-            STEP_TRIES - 1
-        } else {
-            0
-        };
-        for _ in 0..retries {
-            let outcome = action().await;
-            if !outcome.as_ref().is_err_and(Error::is_transient) {
-                return outcome;
-            }
-        }
-        action().await
+    fn change<T>(&self, change: impl FnOnce(&mut Records) -> T) -> T {
+        let result = change(&mut self.records.lock());
+        self.changed.notify_waiters();
+        result
     }
 
-    pub fn skip(&self, time: Duration) {
-        let now_ms = &mut self.records.lock().now_ms;
-        *now_ms = now_ms.saturating_add(millis(time));
+    /// Calls `act` whenever all handlers have come to wait, until it returns something.
+    async fn when_quiet<T>(
+        &self,
+        awaits_messages: bool,
+        mut act: impl FnMut(&mut Records) -> Option<T>,
+    ) -> T {
+        loop {
+            let changed = self.changed.notified();
+            let wake_at = {
+                let mut records = self.records.lock();
+                let quiet_at = records.clock.quiet_at(awaits_messages);
+                let wake_at = quiet_at.filter(|quiet_at| *quiet_at > Instant::now());
+                if quiet_at.is_some()
+                    && wake_at.is_none()
+                    && let Some(result) = act(&mut records)
+                {
+                    drop(records);
+                    self.changed.notify_waiters();
+                    return result;
+                }
+                wake_at
+            };
+            match wake_at {
+                Some(wake_at) => drop(timeout_at(wake_at, changed).await),
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Moves the clock on for as long as a handler only sleeps.
+    async fn skip_sleeps(&self) -> Infallible {
+        let skip = |Records { clock, .. }: &mut Records| {
+            (clock.drivers == 0 && clock.has_sleeper()).then(|| clock.fire_first())
+        };
+        loop {
+            self.when_quiet(false, skip).await;
+        }
+    }
+
+    /// Waits until the handlers have done all that they can without the test.
+    async fn settle(&self) {
+        self.when_quiet(true, |records| (!records.clock.has_sleeper()).then_some(()))
+            .await;
+    }
+
+    fn start(self: &Arc<Self>, invocation: &mut Invocation, is_message: bool) -> Running {
+        self.change(|records| {
+            let id = records.next_id();
+            if invocation.request_id.is_empty() {
+                invocation.request_id = format!("test-{id}");
+            }
+            let task = Task {
+                entity: invocation.entity.clone(),
+                request_id: invocation.request_id.clone(),
+                caller: invocation.chain.last().cloned(),
+                is_message,
+                is_read_only: invocation.is_read_only,
+                progress: Vec::new(),
+                is_cancelling: false,
+                was_cancelled: false,
+                working: 0,
+                waiting: 0,
+                is_concurrent: false,
+                active_at: Instant::now(),
+            };
+            records.clock.tasks.insert(id, task);
+            Running(self.clone(), id)
+        })
     }
 
     pub fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
         let records = self.records.lock();
+        if let Some((_, task)) = records
+            .clock
+            .task_of(entity)
+            .filter(|(_, task)| task.request_id == request_id)
+        {
+            return Ok(v1::EntityResult {
+                state: v1::RequestState::RequestRunning.into(),
+                error: Some(Error::new(ErrorKind::Unavailable, "the request is still running").into()),
+                progress: task.progress.clone(),
+                ..Default::default()
+            });
+        }
         let request = records.requests.get(&(entity.to_owned(), request_id.to_owned()));
         let unknown = || {
             Error::new(
@@ -173,14 +281,26 @@ impl Store {
             state: state.into(),
             payload,
             error,
+            progress: Vec::new(),
         })
     }
 
-    pub fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+    pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
+        let running = self.change(|Records { clock, .. }| {
+            let (id, _) = clock
+                .task_of(entity)
+                .filter(|(_, task)| task.request_id == request_id)?;
+            clock.cancel(id);
+            Some(())
+        });
+        if running.is_some() {
+            self.settle().await;
+            return Ok(());
+        }
         let not_pending = || {
             Error::new(
                 ErrorKind::Invalid,
-                format!("{entity} has no request {request_id:?} that is pending"),
+                format!("{entity} has no request {request_id:?} that is pending or running"),
             )
         };
         self.records
@@ -194,7 +314,10 @@ impl Store {
         check_call(&call)?;
         let turn = self.records.lock().entry(&call.entity).turn.clone();
         let timed_out = |_| Error::new(ErrorKind::Unavailable, format!("{} is busy", call.entity));
-        let _turn = timeout_at(deadline, turn.lock()).await.map_err(timed_out)?;
+        let _turn = match call.kind() {
+            EntityCallKind::CallDurable => Some(timeout_at(deadline, turn.lock()).await.map_err(timed_out)?),
+            _ => None,
+        };
         let is_read_only = matches!(call.kind(), EntityCallKind::CallRead | EntityCallKind::CallStale);
         let is_remembered = !is_read_only && !call.request_id.is_empty() && call.step.is_none();
         let is_send = call.kind() == EntityCallKind::CallSend;
@@ -203,7 +326,11 @@ impl Store {
         if is_remembered && let Some(first) = self.records.lock().requests.get(&key) {
             return crate::error::from_response(crate::request::repeat(&first.response, digest));
         }
-        let outcome = if is_send {
+        let outcome = if call.kind() == EntityCallKind::CallSignal {
+            self.change(|records| records.signal(call))?;
+            self.settle().await;
+            Ok(Vec::new())
+        } else if is_send {
             let message = Message {
                 entity: call.entity,
                 method: call.method,
@@ -214,7 +341,7 @@ impl Store {
             self.records.lock().send(message, call.delay_ms);
             Ok(Vec::new())
         } else {
-            let invocation = Invocation {
+            let mut invocation = Invocation {
                 entity: call.entity,
                 state: None,
                 method: call.method,
@@ -229,7 +356,8 @@ impl Store {
                 is_read_only,
                 router: None,
             };
-            self.run(invocation).await
+            let running = self.start(&mut invocation, false);
+            self.run(invocation, running.1).await
         };
         let is_stopped = matches!(&outcome, Err(error) if error.kind == ErrorKind::Stopped);
         if is_remembered && !is_stopped {
@@ -246,24 +374,22 @@ impl Store {
         outcome
     }
 
-    async fn deliver(self: &Arc<Self>, message: Message) -> Result<(), Error> {
-        let turn = self.records.lock().entry(&message.entity).turn.clone();
-        let _turn = turn.lock().await;
+    /// Starts the handler of a message. It may outlast `advance`, by waiting for a signal.
+    fn deliver(self: &Arc<Self>, message: Message, turn: OwnedMutexGuard<()>) {
         if message.method == EXPIRE {
-            self.records.lock().delete(&message.entity);
-            return Ok(());
+            return self.records.lock().delete(&message.entity);
         }
         let what = format!("{} {}", message.entity, message.method);
-        let key = (message.entity.clone(), message.request_id);
+        let key = (message.entity.clone(), message.request_id.clone());
         let is_optional = matches!(message.method.as_str(), FAILED | TERMINATED);
-        let invocation = Invocation {
+        let mut invocation = Invocation {
             entity: message.entity,
             state: None,
             method: message.method,
             payload: message.payload,
             sender: message.sender,
             timer: message.timer,
-            request_id: String::new(),
+            request_id: message.request_id,
             chain: Vec::new(),
             traceparent: String::new(),
             tracestate: String::new(),
@@ -271,20 +397,30 @@ impl Store {
             is_read_only: false,
             router: None,
         };
-        let outcome = self.run(invocation).await;
-        if let Some(request) = self.records.lock().requests.get_mut(&key) {
-            request.result = Some(outcome.clone());
-        }
-        match outcome {
-            Err(error) if matches!(error.kind, ErrorKind::Rejected | ErrorKind::Stopped) => Ok(()),
-            Err(error) if is_optional && error.kind == ErrorKind::Unimplemented => Ok(()),
-            Err(error) => Err(Error::new(error.kind, format!("{what}: {error}"))),
-            Ok(_) => Ok(()),
-        }
+        let running = self.start(&mut invocation, true);
+        tokio::spawn(async move {
+            let Running(store, task) = &running;
+            let outcome = store.run(invocation, *task).await;
+            drop(turn);
+            let mut records = store.records.lock();
+            if let Some(request) = records.requests.get_mut(&key) {
+                request.result = Some(outcome.clone());
+            }
+            match outcome {
+                Err(error) if matches!(error.kind, ErrorKind::Rejected | ErrorKind::Stopped) => {}
+                Err(error) if is_optional && error.kind == ErrorKind::Unimplemented => {}
+                Err(error) => drop(
+                    records
+                        .failure
+                        .get_or_insert(Error::new(error.kind, format!("{what}: {error}"))),
+                ),
+                Ok(_) => {}
+            }
+        });
     }
 
     /// Activates the entity if necessary, and runs the handler.
-    async fn run(self: &Arc<Self>, invocation: Invocation) -> Result<Vec<u8>, Error> {
+    async fn run(self: &Arc<Self>, invocation: Invocation, task: u64) -> Outcome {
         let entity = &invocation.entity;
         let (kind, id) = limits::split(entity).map_err(|rule| Error::new(ErrorKind::Invalid, rule))?;
         let unknown = || {
@@ -311,15 +447,15 @@ impl Store {
                 request_id: String::new(),
                 ..invocation.clone()
             };
-            self.invoke(info, activation).await?;
+            self.invoke(info, activation, task).await?;
         }
         if invocation.method == ACTIVATE {
             return Ok(Vec::new());
         }
-        self.invoke(info, invocation).await
+        self.invoke(info, invocation, task).await
     }
 
-    async fn invoke(self: &Arc<Self>, info: &TypeInfo, mut invocation: Invocation) -> Result<Vec<u8>, Error> {
+    async fn invoke(self: &Arc<Self>, info: &TypeInfo, mut invocation: Invocation, task: u64) -> Outcome {
         let entity = invocation.entity.clone();
         let is_read_only = invocation.is_read_only;
         invocation.state = self.records.lock().entry(&entity).state.clone();
@@ -327,7 +463,15 @@ impl Store {
             invocation.request_id = format!("test-{}", self.records.lock().next_id());
         }
         let deadline = invocation.deadline;
-        let handler = CURRENT.scope(self.clone(), self.handlers.invoke(invocation));
+        let run = Run::new(self, task, &invocation);
+        let _close = run.closed.clone().drop_guard();
+        let handler = async {
+            tokio::select! {
+                biased;
+                mismatch = run.mismatch() => Err(HandlerError::Failed(format!("a cluster would park the request when it repeats the handler: {mismatch}"))),
+                result = CURRENT.scope(Steps::Kit(run.clone()), self.handlers.invoke(invocation)) => result,
+            }
+        };
         let result = match timeout_at(deadline, AssertUnwindSafe(handler).catch_unwind()).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(HandlerError::Failed("the handler panicked".to_owned())),

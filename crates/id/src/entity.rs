@@ -17,10 +17,14 @@ pub const ENTITY_MAILBOX_MESSAGES: usize = 256;
 pub const ENTITY_MAILBOX_BYTES: usize = 512 * 1024;
 /// Default size of an application's messages and invocations at which callers cannot add more, in bytes.
 pub const ENTITY_BACKLOG_BYTES: u64 = 1024 * 1024 * 1024;
-/// Maximum number of steps of one invocation of an entity, including its reads and retries.
+/// Number of an invocation's steps, including reads and retries, at which the next fails. As many more remain for compensating.
 pub const ENTITY_JOURNAL_STEPS: u32 = 10_000;
-/// Size of an invocation's journal at which it can begin no further step, in bytes.
+/// Size of an invocation's journal at which its next step fails, in bytes. As much more remains for compensating.
 pub const ENTITY_JOURNAL_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum size of the progress that an invocation publishes, in bytes.
+pub const ENTITY_PROGRESS_BYTES: usize = 4 * 1024;
+/// Number of an application's succeeded invocations that its history keeps, and of the other finished ones.
+pub const ENTITY_HISTORY: u64 = 1000;
 /// Maximum number of calls that one handler of an entity has in flight. Further ones wait.
 pub const ENTITY_CONCURRENT_CALLS: usize = 128;
 /// Maximum number of handlers that a member declares. With more, a rolling update does not consider them.
@@ -68,6 +72,8 @@ pub const ENTITY_SCAN_HORIZON_MS: u64 = 1500;
 
 /// The message of the rejection with which a cancelled request or step ends.
 pub const CANCELLED: &str = "the request was cancelled";
+/// The message of the rejection with which a wait for a signal ends at its timeout.
+pub const TIMED_OUT: &str = "no signal arrived in time";
 
 /// Returns the delay before the next attempt of a message or a step that has failed `earlier` times before this one.
 pub fn retry_delay_ms(earlier: u32) -> u64 {

@@ -33,6 +33,7 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
             !member.draining,
             can_read_all(member, &observed.usage.schemas),
             member.handover.is_some() || !observed.usage.has_journals,
+            member.has_signals || !observed.usage.has_signals,
             missing.iter().all(|name| has(member, name)),
         )
     };
@@ -68,6 +69,10 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
 }
 
 fn has(member: &Member, name: &String) -> bool {
+    // Code does not declare its patches, so a member is presumed to have one until it finds otherwise.
+    if name.starts_with('$') {
+        return !member.missing.contains(name);
+    }
     member.schemas.contains_key(name) || member.methods.contains(name)
 }
 
@@ -170,6 +175,18 @@ mod tests {
             .for_each(|member| member.deadline_ms = u64::MAX);
         assert_eq!(owners(&observed), [2; 6]);
         observed.clock_ms = TURN_MS;
+        assert_eq!(owners(&observed), [1; 6]);
+    }
+
+    #[test]
+    fn shards_leave_a_member_that_lacks_a_patch_or_signals() {
+        let mut observed = application(&[1, 2, 1, 2, 1, 2], &[1, 2]);
+        observed.members[0].missing.push("$audit".into());
+        assert_eq!(owners(&observed), [2; 6]);
+        observed.members[1].missing.push("$audit".into());
+        assert_eq!(plan_shards(&observed), None);
+        observed.usage.has_signals = true;
+        observed.members[0].has_signals = true;
         assert_eq!(owners(&observed), [1; 6]);
     }
 

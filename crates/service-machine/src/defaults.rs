@@ -5,7 +5,7 @@
 
 use types::limits;
 
-use super::spec::{Launch, Port, Scaling, Spec, Traffic};
+use super::spec::{Launch, Port, Probe, ProbeAction, Scaling, Spec, Traffic};
 use super::workload::{BackupPolicy, OnDisconnect, hook};
 
 /// The default for the longest drain, which is enough for a streamed response.
@@ -25,6 +25,8 @@ const TASK_LEASE_MS: u64 = 5 * 60 * 1000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The port on which an instance of an entity application serves calls.
 const ENTITIES_PORT: &str = "entities";
+/// Exceeds the default timeout of an entity's step, for which a stopping member waits.
+const MEMBER_STOP_GRACE_MS: u64 = 40 * 1000;
 
 fn fill<T: Default + PartialEq>(value: &mut T, default: T) {
     if *value == T::default() {
@@ -52,6 +54,26 @@ impl Spec {
             component.spec.fill_component();
         }
         self
+    }
+
+    /// Adds the defaults that protect an application's handlers during an update, to a spec that has all others. `written` is that
+    /// spec as it was given. They do not by themselves change the service whose spec is `current`.
+    pub fn protect_members(&mut self, written: &Spec, current: Option<&Spec>) {
+        if self.entities.is_none() || self.external {
+            return;
+        }
+        let mut protected = self.clone();
+        if written.launch.stop_grace_ms == 0 {
+            protected.launch.stop_grace_ms = MEMBER_STOP_GRACE_MS;
+        }
+        protected.launch.probe.get_or_insert(Probe {
+            action: Some(ProbeAction::Tcp(ENTITIES_PORT.to_owned())),
+            ..Probe::default()
+        });
+        protected.launch.fill();
+        if !current.is_some_and(|current| self.has_template_of(current)) {
+            *self = protected;
+        }
     }
 
     /// Gives every part without a limit on restarts the one that older controllers expect.

@@ -231,6 +231,7 @@ impl Spec {
     /// Whether the spec or a component has a field that needs [`types::epoch::APPLICATIONS_SINCE`].
     pub(crate) fn has_application_fields(&self) -> bool {
         (self.task.is_some() || !self.before_update.is_empty())
+            || self.entities.is_some_and(|entities| entities.quota_bytes != 0)
             || (self.launch.has_container_options() || self.launch.resolved_image.is_some())
             || (!self.traffic.host_names.is_empty() || !self.traffic.certificate.is_empty())
             || self

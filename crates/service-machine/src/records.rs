@@ -36,13 +36,15 @@ pub struct ServiceRecords {
     pub schemas: EntitySchemas,
 }
 
-/// The schema versions in an application of entities, by type.
+/// What an application of entities says about its code. Schema versions are by type.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct EntitySchemas {
     /// The newest in the stored states.
     pub stored: BTreeMap<String, u32>,
     /// The newest in the code of the current members.
     pub declared: BTreeMap<String, u32>,
+    /// A version of the service whose code cannot replay an open journal, and why.
+    pub failed_replay: Option<(u64, String)>,
 }
 
 impl ServiceRecords {

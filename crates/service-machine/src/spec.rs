@@ -483,6 +483,9 @@ pub struct EntityOptions {
     /// 0 selects the default, likewise.
     #[prost(uint64, tag = "7")]
     pub max_backlog_bytes: u64,
+    /// 0 selects the quota of the key space.
+    #[prost(uint64, tag = "8")]
+    pub quota_bytes: u64,
 }
 
 #[cfg(test)]

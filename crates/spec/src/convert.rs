@@ -165,6 +165,7 @@ impl From<Entities> for v1::EntityOptions {
             activation_rate: entities.activation_rate.unwrap_or_default(),
             request_retention_ms: ms(entities.request_retention),
             max_backlog_bytes: entities.max_backlog.unwrap_or_default().0,
+            quota_bytes: entities.quota.unwrap_or_default().0,
         }
     }
 }
@@ -179,6 +180,7 @@ impl From<v1::EntityOptions> for Entities {
             activation_rate: some(options.activation_rate),
             request_retention: time(options.request_retention_ms),
             max_backlog: some(Size(options.max_backlog_bytes)),
+            quota: some(Size(options.quota_bytes)),
         }
     }
 }

@@ -72,8 +72,8 @@ fn reference_examples_have_every_field() {
     // `exec` and `tcp` appear only in comments, because they exclude other fields, and `artifacts` because it needs a
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
     // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
-    // `data_version`, `drill_every`, `host_names`, `position_survives_restart` and `task`, so they are in comments too. The
-    // others are deprecated.
+    // `data_version`, `drill_every`, `host_names`, `position_survives_restart`, `quota` and `task`, so they are in comments
+    // too. The others are deprecated.
     assert_eq!(
         omitted,
         [
@@ -90,6 +90,7 @@ fn reference_examples_have_every_field() {
             "min_healthy_time",
             "origin",
             "position_survives_restart",
+            "quota",
             "request_retention",
             "spread_by",
             "task",

@@ -85,7 +85,7 @@ impl RestoreJump {
 ///     Lease renewals from the leader's memory. Moves of slots, and the cluster's time, on which the log archive relies.
 /// 15. Zones, five voters, the replacement of lost nodes, the recovery of one partition, and sets that lack a partition.
 ///     Raft terms and indexes that clients see continue across moves. Secrets that are reloaded, metrics of databases,
-///     restore drills and upgrades of data.
+///     restore drills and upgrades of data. Signals, patches and quotas of entities.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(15);
 
 /// The first version with snapshot jobs.
@@ -192,6 +192,9 @@ pub const APPLICATIONS_SINCE: ClusterVersion = ClusterVersion(15);
 /// The first version with services that a Kubernetes resource manages, allowances of namespaces, and the options of Pods that
 /// need those.
 pub const MANAGED_SERVICES_SINCE: ClusterVersion = ClusterVersion(15);
+
+/// The first version in which entities have signals, patches, keys that survive a restore, and a history of invocations.
+pub const SIGNALS_SINCE: ClusterVersion = ClusterVersion(15);
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,4 @@
-"""The saga of workflows.py as a Temporal workflow, whose classes must be defined at the top of a module."""
+"""The workflows of workflows.py for Temporal, whose classes must be defined at the top of a module."""
 
 from datetime import timedelta
 
@@ -19,3 +19,18 @@ class Saga:
                 step, number, start_to_close_timeout=timedelta(minutes=1)
             )
         return number
+
+
+@workflow.defn
+class Approval:
+    approved = False
+
+    @workflow.signal
+    def approve(self) -> None:
+        self.approved = True
+
+    @workflow.run
+    async def run(self, number: int) -> int:
+        await workflow.execute_activity(step, number, start_to_close_timeout=timedelta(minutes=1))
+        await workflow.wait_condition(lambda: self.approved, timeout=timedelta(days=1))
+        return await workflow.execute_activity(step, number, start_to_close_timeout=timedelta(minutes=1))

@@ -1,4 +1,4 @@
-"""Measures sagas in Holdfast or Temporal, bursts of messages and sleeping invocations. Prints a JSON array.
+"""Measures workflows in Holdfast or Temporal, bursts of messages and waiting invocations. Prints JSON.
 
 `bench --only entities` runs this. See src/measure/entities/workflows.rs.
 """
@@ -35,8 +35,10 @@ def serve():
             return number
 
         @durable
-        async def rest(self, ctx):
-            await ctx.sleep(86_400)
+        async def review(self, ctx, number):
+            await ctx.run("charge", effect, number)
+            await ctx.wait_for("approval", 86_400)
+            return await ctx.run("ship", effect, number)
 
         @handler
         async def remind(self, ctx, shop):
@@ -106,12 +108,19 @@ async def measure_holdfast(options):
         await until(lambda application: application.messages == 0)
         return time.monotonic() - due
 
+    async def approval(number):
+        await shop.send(f"order/a{number}", "review", number, request_id="r")
+        await shop.signal(f"order/a{number}", "approval", True)
+        return await shop.result(f"order/a{number}", "r")
+
     async with Entities(service, endpoints, timeout=120) as shop:
+        if options.what == "approvals":
+            return await rates(options, approval)
         if options.what == "sagas":
             return await rates(options, lambda number: shop.call(f"order/{number}", "place", number))
         if options.what == "sleepers":
             numbers = range(options.first, options.count)
-            await each(options, numbers, lambda number: shop.send(f"order/{number}", "rest"))
+            await each(options, numbers, lambda number: shop.send(f"order/{number}", "review", number))
             await until(lambda application: application.invocations == options.count)
             return []
         receiver = (lambda _: "shop/main") if options.what == "one-receiver" else "shop/{}".format
@@ -130,13 +139,13 @@ async def connect_temporal():
 
 
 async def work_for_temporal():
-    from temporal_saga import Saga, step
+    from temporal_saga import Approval, Saga, step
     from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
     runner = UnsandboxedWorkflowRunner()
     client = await connect_temporal()
     await Worker(
-        client, task_queue="orders", workflows=[Saga], activities=[step], workflow_runner=runner
+        client, task_queue="orders", workflows=[Saga, Approval], activities=[step], workflow_runner=runner
     ).run()
 
 
@@ -156,12 +165,18 @@ async def measure_temporal(options):
     def saga(number):
         return client.execute_workflow("Saga", number, id=f"order-{number}", task_queue="orders")
 
-    return await rates(options, saga)
+    async def approval(number):
+        handle = await client.start_workflow("Approval", number, id=f"order-{number}", task_queue="orders")
+        await handle.signal("approve")
+        return await handle.result()
+
+    return await rates(options, approval if options.what == "temporal-approvals" else saga)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    modes = ["member", "sagas", "one-receiver", "many-receivers", "sleepers", "temporal", "temporal-worker"]
+    modes = ["member", "sagas", "approvals", "one-receiver", "many-receivers", "sleepers"]
+    modes += ["temporal", "temporal-approvals", "temporal-worker"]
     parser.add_argument("what", choices=modes)
     for name in ("callers", "rounds", "first", "count"):
         parser.add_argument(f"--{name}", type=int, default=0)
@@ -173,7 +188,7 @@ def main():
     elif options.what == "temporal-worker":
         asyncio.run(work_for_temporal())
     else:
-        measure = measure_temporal if options.what == "temporal" else measure_holdfast
+        measure = measure_temporal if options.what.startswith("temporal") else measure_holdfast
         print(json.dumps(asyncio.run(measure(options))))
 
 

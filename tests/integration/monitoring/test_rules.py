@@ -128,6 +128,7 @@ CASES = {
         ('holdfast_entity_backlog_ratio{name="default/shop"}', "0.1", "0.7"),
         ('holdfast_entity_message_delay_seconds{name="default/shop"}', "400", "200"),
     ],
+    "EntityQuota": [('holdfast_entity_quota_ratio{name="default/shop"}', "0.9", "0.7")],
     "InvocationStuck": [('holdfast_entity_invocation_delay_seconds{name="default/shop"}', "700", "500")],
     "AgentDetached": [
         ("holdfast_agent_controllers", "3", "3"),

@@ -19,8 +19,8 @@ a child process, so they need the `holdfast` binary in `HOLDFAST_BIN` or on the 
 
 from ._app import App
 from ._client import Entities, TestKit
-from ._context import Context, Supervision
-from ._errors import Cancelled, EntityError, ErrorKind, Rejected
+from ._context import Context, Supervision, step_key
+from ._errors import Cancelled, EntityError, ErrorKind, Rejected, TimedOut
 from ._typed import durable, handler
 
 __all__ = [
@@ -33,6 +33,8 @@ __all__ = [
     "Rejected",
     "Supervision",
     "TestKit",
+    "TimedOut",
     "durable",
     "handler",
+    "step_key",
 ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import re
 import signal
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +12,8 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from ._bridge import Bridge, Message, decode, encode, millis
-from ._context import Context, Supervision
-from ._errors import EntityError, ErrorKind, Rejected, fault
+from ._context import IDENTIFIER, Context, Supervision
+from ._errors import EntityError, ErrorKind, Rejected, fault, rejection
 from ._pulse import pulse
 from ._typed import TYPE_NAMES, codecs, is_durable, is_handler
 from ._values import Codec, attribute_codecs
@@ -24,7 +23,6 @@ HANDLER_THREADS = 128
 #: The optional methods of an entity's class, by the name under which they are invoked.
 HOOKS = {"$activate": "on_activate", "$failed": "on_child_failed", "$terminated": "on_terminated"}
 UNTYPED = Codec()
-IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 C = TypeVar("C", bound=type)
 Migration = Callable[[int, dict[str, Any]], dict[str, Any]]
@@ -105,6 +103,7 @@ class App:
         singleton: bool = False,
         keep_active: bool = False,
         expire_after: float | None = None,
+        block_when_parked: bool | None = None,
     ) -> Callable[[C], C]:
         """Returns a decorator that defines the type `name` by a class.
 
@@ -123,6 +122,9 @@ class App:
             singleton: The type has one entity, `TYPE/singleton`, which is active without a call.
             keep_active: Each entity stays active from the time that it first has state.
             expire_after: Seconds without a successful durable call or message until an entity is deleted.
+            block_when_parked: Whether an entity's other calls, messages and timers wait while one of its
+                requests is parked. Default: only for a durable handler that has waited for a signal or has
+                a patch.
         """
         info = {
             "name": name,
@@ -131,6 +133,7 @@ class App:
             "singleton": singleton,
             "keep_active": keep_active,
             "expire_after_ms": None if expire_after is None else millis(expire_after),
+            "block_when_parked": block_when_parked,
         }
 
         def define(cls: C) -> C:
@@ -164,10 +167,11 @@ class App:
         endpoints: Sequence[str] | None = None,
         handler_timeout: float = 30,
     ) -> None:
-        """Hosts entities until `stop` is set, and then hands its shards to other members.
+        """Hosts entities until `stop` is set, and then finishes its steps and hands its shards over.
 
         The defaults of `service` and `endpoints` are `HOLDFAST_SERVICE` and `HOLDFAST_ENDPOINTS`. Raises
-        `EntityError` if the controllers reject the member, or if a failure is escalated past a root.
+        `EntityError` if the code of an update cannot replay an open journal, if the controllers reject the
+        member, or if a failure is escalated past a root.
         """
         with pulse(handler_timeout) as pipe:
             bridge = await Bridge.start(service, endpoints, self._invoke, inherited=[pipe])
@@ -197,6 +201,11 @@ class App:
             types=[kind.info for kind in self._types.values()],
             methods=list(methods),
             durable=[name for name, function in methods.items() if is_durable(function)],
+            blocks_when_parked={
+                name: kind.info["block_when_parked"]
+                for name, kind in self._types.items()
+                if kind.info["block_when_parked"] is not None
+            },
             **options,
         )
 
@@ -231,7 +240,7 @@ class App:
                 encode(effects["actions"])  # A target that is no string is this handler's failure.
             return effects
         except Rejected as error:
-            return fault(ErrorKind.REJECTED, str(error))
+            return rejection(error)
         except (Exception, asyncio.CancelledError) as error:
             # After a timeout, the traceback shows where the handler was waiting.
             if not invocation.get("is_interrupted"):

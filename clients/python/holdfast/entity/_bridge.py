@@ -9,22 +9,27 @@ import asyncio
 import itertools
 import json
 import os
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ._errors import EntityError, ErrorKind, error_of, fault
 from ._values import to_plain
 
 #: Holds the largest state and the largest payload, even if every byte is escaped.
 MAX_LINE_BYTES = 8 << 20
-#: Stands for a reply when the bridge wants a step's function to be executed.
-EXECUTE = object()
 
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
 
 encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=to_plain).encode
+
+
+class _Execute(NamedTuple):
+    """Stands for a reply when the bridge wants a step's function to be executed."""
+
+    key: str
 
 
 def decode(text: str | None) -> Any:
@@ -75,6 +80,7 @@ class Bridge:
         self._child, self._input, self._output = child, child.stdin, child.stdout
         self._invoke = invoke
         self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         self._ids = itertools.count(1)
         self._lines: list[str] = []
         self._requests: dict[int, asyncio.Future[Any]] = {}
@@ -88,23 +94,28 @@ class Bridge:
         number = next(self._ids)
         self.send(op, number, fields)
         self._requests[number] = reply = self._loop.create_future()
-        return decode(await reply)
+        try:
+            return decode(await reply)
+        except asyncio.CancelledError:
+            if op == "wait":
+                self.send("abandon", number, {})
+            raise
 
-    async def run_step(self, execute: Callable[[], Awaitable[Message]], **fields: Any) -> Any:
-        """Like `request`, for a `run` step. `execute` makes each try that the bridge asks for."""
+    async def run_step(self, execute: Callable[[str], Awaitable[Message]], **fields: Any) -> Any:
+        """Like `request`, for a `run` step. `execute` makes each try, with the step's key."""
         if self._reader.done():
             raise self._ended()
         number = next(self._ids)
 
-        async def attempt() -> None:
-            self.send("executed", number, await execute())
+        async def attempt(key: str) -> None:
+            self.send("executed", number, await execute(key))
 
         self.send("run", number, fields)
         self._requests[number] = reply = self._loop.create_future()
         try:
-            while (payload := await reply) is EXECUTE:
+            while isinstance(payload := await reply, _Execute):
                 self._requests[number] = reply = self._loop.create_future()
-                running = self._loop.create_task(attempt())
+                running = self._loop.create_task(attempt(payload.key))
                 # The bridge speaks again before the function returns only if that has timed out.
                 reply.add_done_callback(partial(_cancel, running))
         except asyncio.CancelledError:
@@ -118,6 +129,13 @@ class Bridge:
         self._lines.append(encode({"op": op, "id": number, **fields}) + "\n")
         if len(self._lines) == 1:
             self._loop.call_soon(self._flush)
+
+    def send_from_any_thread(self, op: str, number: int, fields: Message) -> None:
+        """Like `send`, also for a handler that is not `async`."""
+        if threading.get_ident() == self._thread:
+            self.send(op, number, fields)
+        else:
+            self._loop.call_soon_threadsafe(self.send, op, number, fields)
 
     async def close(self) -> None:
         """Ends the bridge. Requests in flight fail with an unknown outcome."""
@@ -152,11 +170,15 @@ class Bridge:
             task, invocation = self._handlers.pop(number)
             invocation["is_interrupted"] = message.get("quiet")
             task.cancel()
+        elif op == "live" and number in self._handlers:
+            self._handlers[number][1].pop("patches", None)
         elif op == "execute" and not (reply := self._requests[number]).done():
-            reply.set_result(EXECUTE)
+            reply.set_result(_Execute(message.get("key", "")))
         elif op == "reply" and not (reply := self._requests.pop(number)).done():
             if error := message["error"]:
-                reply.set_exception(error_of(ErrorKind(error["kind"]), error["message"]))
+                reply.set_exception(
+                    error_of(ErrorKind(error["kind"]), error["message"], error.get("class_info", ""))
+                )
             else:
                 reply.set_result(message["payload"])
 

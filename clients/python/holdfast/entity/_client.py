@@ -97,6 +97,22 @@ class Entities:
             pb.CALL_SEND, entity, method, argument, request_id=request_id, delay_ms=millis(delay), **trace
         )
 
+    async def signal(
+        self, entity: str, name: str, value: Any = None, *, request_id: str = "", signal_id: str = ""
+    ) -> None:
+        """Gives a request a value for its `Context.wait_for`, and returns once that is stored.
+
+        Without a `request_id`, it is for the entity's current or next request. Signals with the same
+        `signal_id` take effect once. Raises `INVALID` if the request has ended or is unknown.
+        """
+        await self._call(
+            pb.CALL_SIGNAL, entity, name, value, request_id=signal_id, signaled_request_id=request_id
+        )
+
+    async def progress(self, entity: str, request_id: str) -> Any:
+        """Returns what a request's handler has published last, or `None` once it has ended."""
+        return await self._request("progress", entity=entity, request_id=request_id)
+
     async def result(self, entity: str, request_id: str, *, wait: bool = True) -> Any:
         """Returns the response to a call or a one-way message with a `request_id`, or raises its error.
 
@@ -109,7 +125,8 @@ class Entities:
     async def cancel(self, entity: str, request_id: str) -> None:
         """Removes a pending message, or makes a handler's current sleep or next step raise `Cancelled`.
 
-        The handler may still succeed, which `result` shows. Raises `INVALID` if the request has ended.
+        The handler may still succeed, which `result` shows. Raises `INVALID` if the request has ended, or
+        if its handler may be compensating; see `Context.allow_cancel`.
         """
         await self._request("cancel_request", entity=entity, request_id=request_id)
 
@@ -127,28 +144,32 @@ class Entities:
 
 
 class TestKit(Entities):
-    """An application in memory, with a manual clock. It needs no cluster. Use it with `async with`.
+    """An application in memory, with a virtual clock. It needs no cluster. Use it with `async with`.
 
-    Messages and timers wait for `deliver` or `advance`. Unlike a cluster, the kit tries a message once,
-    restarts and retries steps without a backoff, and does not limit the size of state and mailboxes. A
-    handler's sleep moves the clock on and returns immediately.
+    Messages and timers wait for `deliver` or `advance`. When all handlers wait and one only sleeps, the clock
+    moves on by itself. A wait for a signal times out only as the clock is moved.
+
+    With `replay`, the kit repeats a durable handler before each step, and another before each sleep or wait,
+    and fails it if a cluster would park it. Unlike a cluster, it tries a message once, restarts and retries
+    steps without a backoff, and does not limit the size of state and mailboxes.
     """
 
     __test__ = False  # For pytest, which would collect this class.
 
-    def __init__(self, app: App, *, timeout: float = 30) -> None:
+    def __init__(self, app: App, *, timeout: float = 30, replay: bool = True) -> None:
         super().__init__("", timeout=timeout)
-        self._app = app
+        self._app, self._replay = app, replay
 
     async def deliver(self) -> None:
         """Activates singletons, and delivers the messages that are due, including those that they cause.
 
-        Then it raises the first failure of a handler, if there was one. A rejection is no failure.
+        When their handlers have ended or wait for signals, it raises the first failure, if there was one. A
+        rejection is no failure.
         """
         await self.advance(0)
 
     async def advance(self, seconds: float) -> None:
-        """Like `deliver`, while the clock moves on: timers fire in order and state expires."""
+        """Like `deliver`, while the clock moves on: timers fire, waits time out and state expires."""
         await self._request("advance", time_ms=millis(seconds))
 
     async def state(self, entity: str) -> Any:
@@ -162,7 +183,7 @@ class TestKit(Entities):
     async def _start(self) -> Bridge:
         bridge = await Bridge.start(None, None, self._app._invoke)
         try:
-            await self._app._host(bridge, test=True)
+            await self._app._host(bridge, test=True, no_replay=not self._replay)
         except BaseException:
             await bridge.close()
             raise

@@ -6,8 +6,10 @@ import asyncio
 import inspect
 import itertools
 import logging
+import re
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, overload
@@ -15,13 +17,28 @@ from typing import Any, TypeVar, overload
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
 from ._bridge import Bridge, Message, encode, millis, trace_fields
-from ._errors import ErrorKind, Rejected, fault
+from ._errors import EntityError, ErrorKind, Rejected, fault, rejection
 from ._typed import E, reference
 from ._values import identify, result_codec
 
 R = TypeVar("R")
 
+IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
+PROGRESS_BYTES = 4096
+FOREVER_MS = 2**64 - 1
+
 log = logging.getLogger("holdfast.entity")
+_step_key: ContextVar[str] = ContextVar("holdfast.entity.step_key", default="")
+
+
+def step_key() -> str:
+    """In the function of a `Context.run`, returns the step's idempotency key for the other system.
+
+    It is the same in every try, also after a restore, and differs for any other work.
+    """
+    if key := _step_key.get():
+        return key
+    raise RuntimeError("step_key() works only in the function of a `ctx.run`, with a current `holdfast`")
 
 
 @dataclass(frozen=True)
@@ -62,9 +79,9 @@ class Supervision:
 class Context:
     """A handler's access to other entities, timers and supervision. Times are in seconds.
 
-    `call`, `read`, `run` and `sleep` are steps. They happen immediately, and a repeated handler gets their
-    recorded results. Everything else is committed atomically with the state, and only if the handler
-    succeeds.
+    `call`, `read`, `run`, `sleep` and `wait_for` are steps. They happen immediately, and a repeated handler
+    gets their recorded results. Everything else is committed atomically with the state, and only if the
+    handler succeeds.
     """
 
     def __init__(
@@ -76,7 +93,7 @@ class Context:
         self.id: str = self.entity.partition("/")[2]
         #: The entity that has sent the message or made the call, if an entity has.
         self.sender: str | None = invocation["sender"] or None
-        #: The same if the handler is repeated. With `entity`, an idempotency key for outside effects.
+        #: The caller's request ID if there is one, and the same in every run. See also `step_key`.
         self.request_id: str = invocation["request_id"]
         #: The caller's W3C `traceparent` and `tracestate`, if it has sent them, as a carrier for
         #: OpenTelemetry's `extract`. `call` and `read` pass them on.
@@ -84,6 +101,8 @@ class Context:
         self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
         self._calls = itertools.count()
         self._threads = threads
+        self._request = invocation
+        self._branches: dict[str, bool] = {}
 
     def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
         """Returns a reference whose methods `call` or `read` another entity, like `Entities.ref`."""
@@ -102,36 +121,72 @@ class Context:
         return await self._call(pb.CALL_READ, entity, method, argument)
 
     @overload
-    async def run(self, name: str, function: Callable[..., Awaitable[R]], *arguments: Any) -> R: ...
+    async def run(
+        self,
+        name: str,
+        function: Callable[..., Awaitable[R]],
+        *arguments: Any,
+        attempts: int | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
     @overload
-    async def run(self, name: str, function: Callable[..., R], *arguments: Any) -> R: ...
-    async def run(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    async def run(
+        self,
+        name: str,
+        function: Callable[..., R],
+        *arguments: Any,
+        attempts: int | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
+    async def run(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        *arguments: Any,
+        attempts: int | None = None,
+        timeout: float | None = None,
+    ) -> Any:
         """Calls a function that has an effect outside Holdfast, or reads something such as the time.
 
         Once its result is recorded, a repeated handler gets that instead. The function runs again only after
         a failure, or if its member ends before that. One that is not `async` runs in a thread. It must
         neither use the context nor change the entity. Its result is JSON, or has the type of its annotation.
+        It gets its idempotency key from `step_key`.
+
+        `attempts` is the number of tries: by default `max_attempts` in a durable handler, and otherwise 1.
+        `timeout` is the time for each, by default that of a handler.
 
         Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
         exception or a timeout.
         """
 
-        async def execute() -> Message:
+        async def execute(key: str) -> Message:
+            _step_key.set(key)
             try:
                 if inspect.iscoroutinefunction(function):
                     result = function(*arguments)
                 else:
-                    call = partial(function, *arguments)
+                    call = partial(copy_context().run, function, *arguments)
                     result = await asyncio.get_running_loop().run_in_executor(self._threads, call)
-                return {"response": encode(await result if inspect.isawaitable(result) else result)}
+                result = await result if inspect.isawaitable(result) else result
             except Rejected as error:
-                return fault(ErrorKind.REJECTED, str(error))
+                return rejection(error)
             except Exception as error:
                 log.exception("the step %s of %s failed", name, self.entity)
                 return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
+            try:
+                return {"response": encode(result)}
+            except Exception as error:
+                # Another try would repeat the effect.
+                return fault(ErrorKind.INVALID, f"{name} has succeeded, but its result is no JSON: {error}")
 
         result = await self._bridge.run_step(
-            execute, parent=self._invocation, name=name, arguments=identify(arguments)
+            execute,
+            parent=self._invocation,
+            name=name,
+            arguments=identify(arguments),
+            attempts=attempts,
+            timeout_ms=None if timeout is None else millis(timeout),
         )
         return result_codec(function).load(result)
 
@@ -141,7 +196,45 @@ class Context:
         For longer than a second, the handler leaves memory with `asyncio.CancelledError`, and is then
         repeated up to here. Until it has ended, the entity answers only read-only calls.
         """
-        await self._bridge.request("sleep", parent=self._invocation, time_ms=min(millis(seconds), 2**64 - 1))
+        await self._bridge.request("sleep", parent=self._invocation, time_ms=min(millis(seconds), FOREVER_MS))
+
+    async def wait_for(self, name: str, timeout: float | None = None) -> Any:
+        """Waits like `sleep` until a caller sends this request the signal `name`, and returns its value.
+
+        One that has arrived earlier is taken immediately. Raises `TimedOut` after `timeout`.
+        """
+        time_ms = FOREVER_MS if timeout is None else min(millis(timeout), FOREVER_MS)
+        return await self._bridge.request("wait", parent=self._invocation, name=name, time_ms=time_ms)
+
+    def set_progress(self, progress: Any) -> None:
+        """Publishes up to 4 KiB of JSON, which callers can read from the next step until the end."""
+        text = encode(progress)
+        if len(text) > PROGRESS_BYTES:
+            message = f"the progress has {len(text)} bytes, but the limit is {PROGRESS_BYTES}"
+            raise EntityError(message, ErrorKind.INVALID)
+        self._note(progress=text)
+
+    def patched(self, name: str) -> bool:
+        """Returns whether to take the new branch of a change to this handler's steps.
+
+        It is false for an invocation that the old code has taken past this point.
+        """
+        return self._branch(name, is_deprecated=False)
+
+    def deprecate_patch(self, name: str) -> None:
+        """Replaces `patched` and the old branch once no invocation takes that.
+
+        It can itself be removed once those that began before it have ended.
+        """
+        self._branch(name, is_deprecated=True)
+
+    def allow_cancel(self) -> None:
+        """Says that the errors so far are dealt with.
+
+        After an error a handler is presumed to compensate, and until this, a cancellation ends only its
+        sleeps and waits.
+        """
+        self._note(allow_cancel=True)
 
     def send(self, entity: str, method: str, argument: Any = None, *, delay: float = 0) -> None:
         """Sends a one-way message. It takes effect once, and in order unless it has a delay."""
@@ -162,7 +255,7 @@ class Context:
         self._act(store.ACTION_SPAWN, child, supervision=vars(policy))
 
     def stop(self, child: str) -> None:
-        """Stops a child. It keeps its state and its messages, and calls of it fail."""
+        """Stops a child and its descendants. They keep their state and messages, and calls of them fail."""
         self._act(store.ACTION_STOP, child)
 
     def resume(self, child: str) -> None:
@@ -184,6 +277,19 @@ class Context:
     def delete(self) -> None:
         """Deletes this entity's state and timers. A later call finds the initial state."""
         self._effects["delete"] = True
+
+    def _note(self, **fields: Any) -> None:
+        self._bridge.send_from_any_thread("note", self._invocation, fields)
+
+    def _branch(self, patch: str, *, is_deprecated: bool) -> bool:
+        if not IDENTIFIER.fullmatch(patch):
+            raise ValueError(f"{patch!r} must be 1 to 64 ASCII letters, digits, dashes or underscores")
+        if patch not in self._branches:
+            # The bridge lists the journal's markers for as long as that has steps to replay.
+            self._branches[patch] = patch in self._request.get("patches", [patch])
+            if self._branches[patch]:
+                self._note(patch=patch, deprecated=is_deprecated)
+        return self._branches[patch]
 
     def _act(self, kind: int, target: str = "", **fields: Any) -> None:
         self._effects.setdefault("actions", []).append({"kind": kind, "target": target, **fields})

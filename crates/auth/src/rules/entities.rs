@@ -49,5 +49,6 @@ pub(super) fn members() -> Vec<Rule> {
         service!("Load", ApplicationRequest, Attach Entities),
         service!("Commit", ApplicationRequest, Attach Entities),
         service!("Scan", ScanEntitiesRequest, Attach Entities),
+        service!("CheckReplay", CheckReplayRequest, Attach Entities),
     ]
 }

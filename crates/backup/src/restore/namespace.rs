@@ -228,10 +228,11 @@ impl FetchedNamespace {
     pub(crate) async fn next_import(
         self,
         previous: Import,
+        version: types::ClusterVersion,
         blocking: Blocking,
     ) -> io::Result<(FetchedNamespace, Import)> {
         let read = move || {
-            let step = entity::read::export(view(&self.records), self.space, Some(&previous));
+            let step = entity::read::export(view(&self.records), self.space, Some(&previous), version);
             Ok((self, step.map_err(io::Error::other)?))
         };
         blocking.run(read).await.flatten()

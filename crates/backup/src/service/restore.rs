@@ -317,7 +317,12 @@ impl RestoreCall {
             // An empty first step precedes the service, so that no member can join before the last.
             let space = create_target(&self.service, &self.request.new_name, None).await?;
             let first = EntityChange::Import(Import::default());
-            propose_with_retry(self.service.core(), &space, first.into()).await?;
+            propose_with_retry(
+                self.service.core(),
+                &space,
+                first.at(self.service.core().map().version()),
+            )
+            .await?;
             next = Stage::Import(Box::new(fetched), space, Import::default());
             state = "filling";
         }
@@ -334,11 +339,12 @@ impl RestoreCall {
         previous: Import,
     ) -> Result<Stage, Status> {
         let core = self.service.core();
+        let version = core.map().version();
         let reading = self
             .snapshotter
-            .spawn(fetched.next_import(previous, core.env().blocking));
+            .spawn(fetched.next_import(previous, version, core.env().blocking));
         let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
-        propose_with_retry(core, &space, EntityChange::Import(step.clone()).into()).await?;
+        propose_with_retry(core, &space, EntityChange::Import(step.clone()).at(version)).await?;
         self.progress.keys_restored += step.entities.len() as u64;
         if !step.is_last {
             return Ok(Stage::Import(Box::new(fetched), space, step));

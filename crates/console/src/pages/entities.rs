@@ -1,4 +1,6 @@
-//! Entity applications: their members, the owners of their shards, and their parked messages.
+//! Entity applications: their members, the owners of their shards, their invocations and their parked messages.
+
+mod invocations;
 
 use std::collections::BTreeMap;
 
@@ -141,15 +143,22 @@ async fn application_page(context: Context, Path((namespace, name)): Path<(Strin
             .await
             .unwrap_or_else(|error| ui::unavailable("them", &error)),
     };
+    let invocations = if context.shows_data() {
+        let listed = invocations::card(&context, &namespace, &name).await;
+        listed.unwrap_or_else(|error| ui::unavailable("them", &error))
+    } else {
+        ui::notice(Tone::Neutral, ui::prose(DATA_HIDDEN))
+    };
     let body = html! {
         div .stats {
-            (ui::stat("Entities", format::number(application.entities), format::size(application.stored_bytes) + " stored"))
+            (ui::stat("Entities", format::number(application.entities), format!("{} of {} stored", format::size(application.stored_bytes), format::size(application.quota_bytes))))
             (ui::stat("Active", format::number(active), format!("in the memory of {}", format::count(live.len(), "member"))))
             (ui::stat("Pending", format::number(application.messages), format!("messages and timers, and {}", format::count(application.invocations as usize, "invocation"))))
             (ui::stat("Parked", format::number(application.parked), "messages that kept failing"))
         }
         (ui::card("Members", members(&context, &application)))
         @if !application.shards.is_empty() { (ui::card("Shard owners", shard_owners(&application))) }
+        (ui::card("Invocations", invocations))
         (ui::card("Parked messages", parked))
     };
     let toolbar = html! {
@@ -250,6 +259,6 @@ async fn parked(context: &Context, namespace: &str, name: &str) -> Result<Markup
             @if !context.param("after").is_empty() { a .button href=(after("")) { "First" } }
             @if !found.next.is_empty() { a .button rel="next" href=(after(&found.next)) { "Next" } }
         }
-        p .muted { "After a fix, deliver them again with " code { "holdfast entity parked retry " (service_name(namespace, name)) " ENTITY" } "." }
+        p .muted { "After a fix, deliver them again with " code { "holdfast entity parked retry " (service_name(namespace, name)) " --all" } "." }
     })
 }

@@ -8,12 +8,12 @@ use prost::Message as _;
 use types::entity::{ENTITY_BATCH, ENTITY_PAYLOAD_BYTES, ENTITY_TYPES, ENTITY_WATCHERS};
 use types::injected_bug::{self, InjectedBug};
 
-use super::edit::{Edit, Rejection, reject};
+use super::edit::{DELETED, Edit, Rejection, reject};
 use super::{Store, validation};
 use crate::responses::Stored;
 use crate::{
     Action, ActionKind, Application, Commit, CommitResult, Message, Response, TERMINATED, Update,
-    UpdateResult, UpdateStatus,
+    UpdateResult, UpdateStatus, Wake,
 };
 use machine::apply::{CommandError, refusal};
 use machine::outcome::RefusalKind;
@@ -114,7 +114,25 @@ impl Store<'_, '_> {
         if update.failure.is_none() && !update.only_advances() {
             edit.check_quota()?;
         }
+        let is_suspension = update
+            .invocation
+            .as_ref()
+            .is_some_and(|update| !update.awaited.is_empty());
+        let continues = is_suspension
+            && edit
+                .entity(name)?
+                .due_ms()
+                .is_some_and(|due_ms| due_ms <= edit.clock_ms);
         result.wakes = edit.write()?;
+        // What it awaits has already happened, but its owner has dropped the handler.
+        if continues && result.wakes.iter().all(|wake| wake.entity != *name) {
+            result.wakes.push(Wake {
+                entity: name.clone(),
+                delay_ms: 0,
+            });
+        }
+        let mut steps = update.invocation.iter().flat_map(|update| &update.steps);
+        self.usage.has_signals |= steps.any(|step| step.kind().needs_signals());
         self.usage.has_journals |= update.invocation.is_some();
         if let Some(state) = update
             .state
@@ -186,7 +204,7 @@ impl Edit<'_, '_, '_> {
         let mut bytes = 0;
         for request in update.requests() {
             if bytes <= ENTITY_PAYLOAD_BYTES
-                && let Some(response) = self.first_response(&update.entity, request)?
+                && let Some(response) = self.lookup(&update.entity)?.first_response(request)?
             {
                 bytes += response.len();
                 duplicates.push(Response {
@@ -222,6 +240,13 @@ impl Edit<'_, '_, '_> {
         }
         for action in &update.actions {
             self.act(update, action)?;
+        }
+        for action in update
+            .actions
+            .iter()
+            .filter(|action| action.kind() == ActionKind::Watch)
+        {
+            self.report_earlier_deletion(name, &action.target)?;
         }
         if is_deleted {
             self.delete(name)?;
@@ -335,7 +360,9 @@ impl Edit<'_, '_, '_> {
             }
             None => running.is_none() || (!has_effects && update.responses.is_empty()),
         };
+        let is_blocked = running.is_none() && entity.blocker().is_some();
         let is_current = version == entity.version
+            && !(is_blocked && (has_effects || !update.responses.is_empty()))
             && respects_invocation
             && (entity.stopped.is_empty() || !has_effects)
             && processed.all(|id| entity.deliverable_mut(id).is_some());
@@ -369,6 +396,7 @@ impl Edit<'_, '_, '_> {
                     sender: update.version.map_or_else(String::new, |_| name.clone()),
                     timer: action.timer.clone(),
                     request_id: action.request_id.clone(),
+                    handler_id: action.handler_id.clone(),
                     ..Message::default()
                 };
                 self.post(target, action.delay_ms, message)?;
@@ -381,6 +409,7 @@ impl Edit<'_, '_, '_> {
                 self.entity(name)?.type_supervision = Some(update.supervision.unwrap_or_default());
                 self.adopt(name, target, action.supervision.unwrap_or_default())?;
             }
+            ActionKind::Signal => self.signal(name, action)?,
             ActionKind::Watch => self.watch(name, target)?,
             ActionKind::Unwatch => self.entity(target)?.watchers.retain(|watcher| watcher != name),
             ActionKind::Stop | ActionKind::Resume if self.entity(target)?.parent != *name => {
@@ -391,6 +420,23 @@ impl Edit<'_, '_, '_> {
             }
             ActionKind::Stop => self.stop(target, "stopped by its parent")?,
             ActionKind::Resume => self.resume(target)?,
+        }
+        Ok(())
+    }
+
+    /// Notifies a new watcher of an entity that was deleted recently, unless something has revived it.
+    fn report_earlier_deletion(&mut self, name: &str, target: &str) -> Result<(), Rejection> {
+        let watched = self.entity(target)?;
+        let is_empty = watched.state.is_none()
+            && watched.parent.is_empty()
+            && watched.running.is_none()
+            && watched.messages.is_empty();
+        let position = watched.watchers.iter().position(|watcher| watcher == name);
+        if let Some(position) = position.filter(|_| is_empty && self.store.has_signals)
+            && self.lookup(target)?.was_deleted()?
+        {
+            self.entity(target)?.watchers.remove(position);
+            self.notify(name, TERMINATED, target, DELETED)?;
         }
         Ok(())
     }

@@ -9,10 +9,13 @@ use types::limits;
 
 use super::Store;
 use crate::responses::{Lookup, Stored};
-use crate::{Entity, Message, Overflow, Response, TERMINATED, UpdateStatus, Wake, keys};
+use crate::{Entity, Finished, Message, Overflow, TERMINATED, UpdateStatus, Wake, keys};
 use machine::record::key::{self, Kind};
 use machine::record::{decode, encode};
 use machine::view::ViewError;
+
+/// The reason that the watchers of a deleted entity get.
+pub(super) const DELETED: &str = "deleted";
 
 /// Why an edit was not written.
 pub(super) enum Rejection {
@@ -50,6 +53,7 @@ pub(super) struct Sizes {
     overflow: Option<Overflow>,
     running: Option<u64>,
     wake_ms: u64,
+    is_cascading: bool,
 }
 
 impl Sizes {
@@ -64,6 +68,7 @@ impl Sizes {
             overflow: entity.overflow,
             running: entity.running.as_ref().map(|running| running.id),
             wake_ms: entity.wake_ms,
+            is_cascading: entity.cascade.is_some(),
         }
     }
 }
@@ -83,6 +88,8 @@ pub(super) struct Edit<'s, 'c, 'v> {
     pub records: BTreeMap<Bytes, Option<Bytes>>,
     /// Responses and results, by the hash of their request.
     responses: Vec<(Stored, [u8; 16], Bytes)>,
+    /// The invocations that it ends.
+    pub finished: Vec<Finished>,
     /// The member whose update this is, or 0.
     pub member: u64,
     sequence: u64,
@@ -97,6 +104,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             staged: BTreeMap::new(),
             records: BTreeMap::new(),
             responses: Vec::new(),
+            finished: Vec::new(),
             member: 0,
             sequence: store.usage.sequence,
             clock_ms: store.context.clock_ms(),
@@ -159,18 +167,23 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             .push((what, keys::request_hash(name, what, request_id), response));
     }
 
-    /// Returns the answer to a request that must not run again. It does not see the edit's steps and responses.
-    pub fn first_response(&mut self, name: &str, request: &Response) -> Result<Option<Bytes>, Rejection> {
+    /// Stores what another key space has remembered, for a whole retention.
+    pub fn restore_response(&mut self, hash: [u8; 16], response: Bytes) {
+        // Unlike a new response, it may replace an older one.
+        self.responses.push((Stored::Result, hash, response));
+    }
+
+    /// Returns what is remembered about an entity. It does not see the edit's steps and responses.
+    pub fn lookup<'a>(&'a mut self, name: &'a str) -> Result<Lookup<'a>, Rejection> {
         self.entity(name)?;
-        let lookup = Lookup {
+        Ok(Lookup {
             view: &self.store.context.overlay,
             space: self.store.space,
             usage: &self.store.usage,
             clock_ms: self.clock_ms,
             name,
             entity: &self.staged[name].entity,
-        };
-        Ok(lookup.first_response(request)?)
+        })
     }
 
     /// Returns the entities that the edit has read, as they are now and as they are stored.
@@ -200,7 +213,10 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
 
     /// Deletes everything of an entity except the messages that were sent to it.
     pub fn delete(&mut self, name: &str) -> Result<(), Rejection> {
-        self.notify_watchers(name, "deleted")?;
+        self.notify_watchers(name, DELETED)?;
+        if self.store.has_signals {
+            self.remember(name, Stored::Deletion, "", Bytes::new());
+        }
         let entity = self.entity(name)?;
         let mut old = std::mem::take(entity);
         old.messages.retain(|message| message.timer.is_empty());
@@ -209,6 +225,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         entity.messages = old.messages;
         entity.parked = old.parked;
         entity.overflow = old.overflow;
+        entity.signals = old.signals;
         entity.wake_ms = old.wake_ms;
         Ok(())
     }
@@ -217,6 +234,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         if self.entity(name)?.stopped.is_empty() {
             reason.clone_into(&mut self.revise(name)?.stopped);
             self.notify_watchers(name, reason)?;
+            self.begin_cascade(name)?;
         }
         Ok(())
     }
@@ -227,6 +245,8 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             entity.stopped.clear();
             entity.restarts_ms.clear();
             entity.resume_ms = 0;
+            entity.is_stopped_with_parent = false;
+            self.begin_cascade(name)?;
         }
         Ok(())
     }
@@ -234,7 +254,10 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
     /// Rejects the edit if the application has used up its quota and the edit makes its entities larger.
     pub fn check_quota(&self) -> Result<(), Rejection> {
         let used = self.store.usage.bytes;
-        let quota = self.store.quota_bytes;
+        let quota = match self.store.usage.quota_bytes {
+            0 => self.store.quota_bytes,
+            own => own,
+        };
         if used < quota {
             return Ok(());
         }
@@ -245,7 +268,9 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         };
         let changed = |staged: &Staged| staged.entity.encoded_len() + overflow_bytes(staged.entity.overflow);
         if self.staged.values().map(changed).sum::<usize>() > self.staged.values().map(stored).sum() {
-            let text = format!("quota exceeded: the service's entities use {used} of {quota} bytes");
+            let text = format!(
+                "quota exceeded: the service's entities use {used} of {quota} bytes; raise entities.quota"
+            );
             return reject(UpdateStatus::Exhausted, text);
         }
         Ok(())
@@ -266,8 +291,13 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
                     self.store.usage.bytes += (key.len() + response.len()) as u64;
                     self.store.context.overlay.insert(key, response)?;
                 }
-                Stored::Result => self.store.replace_record(key, Some(response))?,
+                Stored::Result | Stored::Deletion => self.store.replace_record(key, Some(response))?,
             }
+        }
+        for mut finished in std::mem::take(&mut self.finished) {
+            finished.ended_wall_ms = self.store.context.state.wall_ms;
+            let key = finished.allocate(self.store.space, &mut self.store.usage);
+            self.store.replace_record(key, Some(encode(&finished)))?;
         }
         let mut wakes = Vec::new();
         for (name, staged) in std::mem::take(&mut self.staged) {
@@ -283,6 +313,11 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
     /// Returns when the entity is due, if it has changed and its owner may not know that.
     fn write_entity(&mut self, name: &str, mut staged: Staged) -> Result<Option<u64>, ViewError> {
         let entity = &mut staged.entity;
+        entity.is_listed_child |= self.store.has_signals && !entity.parent.is_empty();
+        // An import adds the overflow later.
+        if !self.store.usage.importing {
+            entity.drop_stray_signals();
+        }
         if self.store.has_overflow() {
             self.store.balance_mailbox(name, entity)?;
             entity.backlog_bytes = entity.backlog();
@@ -326,6 +361,11 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             &mut usage.backlog_bytes,
             before.counted_backlog,
             entity.backlog_bytes,
+        );
+        replace(
+            &mut usage.cascades,
+            before.is_cascading.into(),
+            entity.cascade.is_some().into(),
         );
         let running = entity.running.as_ref().map(|running| running.id);
         let was_due = (1..=self.clock_ms).contains(&before.wake_ms) && before.wake_ms == entity.wake_ms;

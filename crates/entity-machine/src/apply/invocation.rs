@@ -16,6 +16,7 @@
 //! - A step gets one result. A callee stores it in the commit that applies the call, or has opened an invocation that will.
 //! - No call is recorded that would close a cycle of waits.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -26,8 +27,8 @@ use types::injected_bug::{self, InjectedBug};
 use super::edit::{Edit, Rejection, reject};
 use crate::responses::Stored;
 use crate::{
-    Cancellation, Entity, ErrorKind, Invocation, InvocationStart, InvocationUpdate, Message, Outcome, Retry,
-    Step, StepKind, StepRef, UpdateResult, UpdateStatus, Wait, keys, read,
+    Cancellation, Entity, ErrorKind, Finished, Invocation, InvocationStart, InvocationUpdate, Message,
+    Outcome, Retry, Step, StepKind, StepRef, UpdateResult, UpdateStatus, Wait, keys, read,
 };
 use machine::record::{decode, encode};
 
@@ -35,6 +36,8 @@ use machine::record::{decode, encode};
 const RESEND_MS: u64 = 2000;
 /// Number of entities after which the search for a cycle gives up.
 const CYCLE_SEARCH_ENTITIES: usize = 1024;
+/// Number of awaited signals whose names are stored for display.
+const SHOWN_SIGNALS: usize = 8;
 /// The error of a parked invocation that needs the operator's consent.
 pub(super) const STATE_CHANGED: &str = "the entity's state has changed since the invocation began";
 
@@ -75,8 +78,7 @@ impl Entity {
         if let Some(running) = &mut self.running
             && let Some(open) = &mut running.invocation
         {
-            open.is_waiting = false;
-            open.awaited.clear();
+            open.stop_waiting();
             open.progress_ms = clock_ms;
             running.due_ms = running.due_ms.min(clock_ms);
         }
@@ -125,6 +127,10 @@ impl Edit<'_, '_, '_> {
             return conflict();
         }
         result.invocation = id;
+        self.running(name)?.blocks |= update.blocks;
+        if let Some(progress) = &update.progress {
+            self.invocation(name, id)?.progress = progress.clone();
+        }
         if !self.invocation(name, id)?.awaited.is_empty() {
             let clock_ms = self.clock_ms;
             self.entity(name)?.wake_invocation(clock_ms);
@@ -176,6 +182,11 @@ impl Edit<'_, '_, '_> {
             messages.remove(position)
         };
         let id = message.id;
+        if start.is_suspect {
+            message.deaths = 1;
+            message.started_by = self.member;
+            message.started_ms = clock_ms.max(self.store.usage.died_ms + 1);
+        }
         if let Some(link) = &request.step
             && let Some(step) = self.step(link.invocation, link.number)?
         {
@@ -189,6 +200,7 @@ impl Edit<'_, '_, '_> {
             caller: request.step,
             chain: start.chain.clone(),
             is_durable: start.is_durable,
+            is_keyed: start.is_keyed,
             state_hash: entity.state_hash(),
             opened_ms: clock_ms,
             progress_ms: clock_ms,
@@ -197,38 +209,60 @@ impl Edit<'_, '_, '_> {
         entity.running.replace(message).map_or(Ok(id), |_| conflict())
     }
 
-    /// Records a new step, or the wait of one that is performed again. Returns it, unless it is a read.
-    fn begin_step(&mut self, name: &str, id: u64, asked: &Step) -> Result<Option<Step>, Rejection> {
+    /// Numbers a new step. The first one beyond the journal's limit fails, and those after it have a reserve to compensate.
+    fn new_step(&mut self, name: &str, id: u64, asked: &Step) -> Result<Step, Rejection> {
         let clock_ms = self.clock_ms;
+        let has_signals = self.store.has_signals;
         let open = self.invocation(name, id)?;
-        let mut step = if asked.number < open.next_step {
-            self.step(id, asked.number)?.map_or_else(conflict, Ok)?
-        } else if asked.number > open.next_step {
-            return conflict();
-        } else if open.next_step >= ENTITY_JOURNAL_STEPS || open.journal_bytes >= ENTITY_JOURNAL_BYTES {
-            let text = format!(
-                "a handler can have at most {ENTITY_JOURNAL_STEPS} steps, with {ENTITY_JOURNAL_BYTES} bytes"
-            );
-            return reject(UpdateStatus::Invalid, text);
-        } else {
-            open.next_step += 1;
-            open.journal_bytes += asked.encoded_len() as u64;
-            open.progress_ms = clock_ms;
-            let mut step = Step {
-                callee: 0,
-                ..asked.clone()
-            };
-            step.due_ms = if step.is_timed() {
-                clock_ms.saturating_add(asked.due_ms)
-            } else {
-                0
-            };
-            if step.is_cancellable && open.cancellation() == Cancellation::Requested {
-                open.set_cancellation(Cancellation::Delivered);
-                step.result = Some(encode(&Outcome::cancelled()));
-            }
-            step
+        let is_beyond = |factor: u32| {
+            open.next_step >= factor * ENTITY_JOURNAL_STEPS
+                || open.journal_bytes >= u64::from(factor) * ENTITY_JOURNAL_BYTES
         };
+        let too_long = || {
+            format!(
+                "a handler can have at most {ENTITY_JOURNAL_STEPS} steps, with {ENTITY_JOURNAL_BYTES} bytes"
+            )
+        };
+        if is_beyond(if has_signals { 2 } else { 1 }) {
+            return reject(UpdateStatus::Invalid, too_long());
+        }
+        let mut step = Step {
+            callee: 0,
+            ..asked.clone()
+        };
+        step.due_ms = if step.is_timed() {
+            clock_ms.saturating_add(asked.due_ms)
+        } else {
+            0
+        };
+        if is_beyond(1) && !open.is_full && !step.kind().is_observation() {
+            open.is_full = true;
+            step.result = Some(encode(&Outcome::error(ErrorKind::Invalid, too_long())));
+        } else if step.is_cancellable && open.cancellation() == Cancellation::Requested {
+            open.set_cancellation(Cancellation::Delivered);
+            step.result = Some(encode(&Outcome::cancelled()));
+        }
+        open.next_step += 1;
+        open.journal_bytes += asked.encoded_len() as u64;
+        open.progress_ms = clock_ms;
+        open.has_signals |= step.kind().needs_signals();
+        if has_signals && !step.kind().is_observation() {
+            open.is_shielded = !step.is_cancellable;
+        }
+        Ok(step)
+    }
+
+    /// Records a new step, or the wait of one that is performed again. Returns it, unless it began with its result.
+    fn begin_step(&mut self, name: &str, id: u64, asked: &Step) -> Result<Option<Step>, Rejection> {
+        let mut step = match asked.number.cmp(&self.invocation(name, id)?.next_step) {
+            Ordering::Less => self.step(id, asked.number)?.map_or_else(conflict, Ok)?,
+            Ordering::Equal => self.new_step(name, id, asked)?,
+            Ordering::Greater => return conflict(),
+        };
+        if let Some(result) = self.outcome_of_wait(name, id, &step)? {
+            self.invocation(name, id)?.journal_bytes += result.len() as u64;
+            step.result = Some(result);
+        }
         if step.kind() == StepKind::Call && step.result.is_none() {
             let cycle = if step.callee == 0 {
                 self.find_cycle(name, &step.target)?
@@ -251,7 +285,7 @@ impl Edit<'_, '_, '_> {
             }
         }
         self.put_step(id, &step);
-        Ok(Some(step).filter(|step| step.kind() != StepKind::Read))
+        Ok(Some(step).filter(|step| !step.kind().is_observation()))
     }
 
     /// Returns the path on which `target` waits for `name`, if there is one.
@@ -308,6 +342,11 @@ impl Edit<'_, '_, '_> {
         if open.awaited.contains(&link.number) {
             entity.wake_invocation(clock_ms);
         }
+        step.is_unstorable = self.store.has_signals
+            && step.kind() == StepKind::Run
+            && Outcome::read(&result)
+                .error
+                .is_some_and(|error| error.kind == ErrorKind::Invalid as i32);
         step.result = Some(result);
         self.put_step(link.invocation, &step);
         Ok(())
@@ -330,8 +369,17 @@ impl Edit<'_, '_, '_> {
         let clock_ms = self.clock_ms;
         let mut due_ms = u64::MAX;
         let mut needs_resend = false;
+        let mut signals = BTreeSet::new();
+        if self.invocation(name, id)?.has_signals {
+            self.end_first_wait(name, id, awaited)?;
+        }
         for &number in awaited {
-            match self.step(id, number)? {
+            let step = self.step(id, number)?;
+            let wait = step
+                .as_ref()
+                .filter(|step| step.kind() == StepKind::Wait && step.result.is_none());
+            signals.extend(wait.map(|step| step.method.clone()));
+            match step {
                 Some(step) if step.result.is_none() && step.is_timed() => due_ms = due_ms.min(step.due_ms),
                 Some(step) if step.result.is_none() => needs_resend |= step.callee == 0,
                 Some(_) | None => due_ms = clock_ms,
@@ -347,6 +395,7 @@ impl Edit<'_, '_, '_> {
         let is_waiting = running.due_ms == u64::MAX;
         let open = self.invocation(name, id)?;
         open.awaited = awaited.to_vec();
+        open.awaited_signals = signals.into_iter().take(SHOWN_SIGNALS).collect();
         open.is_waiting = is_waiting;
         if !needs_resend && !is_waiting {
             open.progress_ms = due_ms;
@@ -361,6 +410,13 @@ impl Edit<'_, '_, '_> {
         message: &Message,
         response: Bytes,
     ) -> Result<(), Rejection> {
+        if self.store.has_signals {
+            self.finished
+                .extend(Finished::of(name, message, &response, self.clock_ms));
+            self.entity(name)?
+                .signals
+                .retain(|signal| signal.message != message.id);
+        }
         let open = message.invocation.as_deref();
         (0..open.map_or(0, |open| open.next_step)).for_each(|number| self.remove_step(message.id, number));
         match open {
@@ -369,10 +425,16 @@ impl Edit<'_, '_, '_> {
             }) => return self.respond_to_step(name, link, response),
             _ if message.request_id.is_empty() => {}
             Some(open) if open.is_call => {
-                let outcome = Outcome {
-                    request_digest: open.request_digest,
-                    ..Outcome::read(&response)
-                };
+                let mut outcome = Outcome::read(&response);
+                outcome.request_digest = open.request_digest;
+                if !self.store.has_signals {
+                    // Older controllers drop these fields.
+                    outcome.is_parked = false;
+                    outcome
+                        .error
+                        .iter_mut()
+                        .for_each(|error| error.class_info.clear());
+                }
                 self.remember(name, Stored::Response, &message.request_id, encode(&outcome));
             }
             Some(_) | None => self.remember(name, Stored::Result, &message.request_id, response),
@@ -413,11 +475,7 @@ impl Edit<'_, '_, '_> {
             let entity = self.entity(name)?;
             if let Some(mut message) = entity.running.take() {
                 message.invocation = None;
-                message.due_ms = entity
-                    .messages
-                    .first()
-                    .map_or(message.due_ms, |first| first.due_ms.min(message.due_ms));
-                entity.messages.insert(0, message);
+                entity.insert_first(message);
             }
         }
         Ok(())

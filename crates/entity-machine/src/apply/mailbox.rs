@@ -35,6 +35,15 @@ impl Entity {
         self.messages.insert(position, message);
     }
 
+    /// Adds a message to its record, before all others.
+    pub(super) fn insert_first(&mut self, mut message: Message) {
+        message.due_ms = self
+            .messages
+            .first()
+            .map_or(message.due_ms, |first| first.due_ms.min(message.due_ms));
+        self.messages.insert(0, message);
+    }
+
     fn count_overflowing(&mut self, message: &Message) {
         let overflow = self.overflow.get_or_insert(Overflow {
             first_due_ms: u64::MAX,
@@ -96,6 +105,10 @@ impl Edit<'_, '_, '_> {
     pub(super) fn post(&mut self, name: &str, delay_ms: u64, mut message: Message) -> Result<(), Rejection> {
         message.id = self.next_id();
         message.due_ms = self.clock_ms.saturating_add(delay_ms);
+        if self.store.has_signals && message.handler_id.is_empty() {
+            // After a restore the id alone would be used again.
+            message.handler_id = format!("$message-{}-{}", message.id, self.store.context.state.wall_ms);
+        }
         self.enqueue(name, message)
     }
 

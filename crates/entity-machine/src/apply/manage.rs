@@ -6,7 +6,8 @@ use super::edit::{Edit, Rejection};
 use super::invocation::STATE_CHANGED;
 use super::{Store, validation};
 use crate::{
-    Cancel, CancelResult, Entity, ErrorKind, Manage, ManageKind, Message, Outcome, Retry, keys, read,
+    Cancel, CancelResult, Cancellation, Entity, ErrorKind, Manage, ManageKind, Message, Outcome, Retry, keys,
+    read,
 };
 use machine::apply::{CommandError, refusal, refusal_with_detail};
 use machine::guard::{GuardEvent, GuardEventKind, Initiator, action};
@@ -155,6 +156,8 @@ impl Store<'_, '_> {
             Some((id, true)) if !cancel.force => {
                 result.is_requested = true;
                 edit.request_cancellation(name, id, ENTITY_DEPTH)?;
+                let open = edit.invocation(name, id)?;
+                result.is_deferred = open.is_shielded && open.cancellation() == Cancellation::Requested;
             }
             Some((id, is_invocation)) => {
                 // Its callees can still compensate.
@@ -256,6 +259,8 @@ impl Edit<'_, '_, '_> {
             } else if message.invocation.is_some() {
                 self.entity(name)?.parked.push(message);
                 self.retry_invocation(name, id, retry)?;
+            } else if message.blocks {
+                self.entity(name)?.insert_first(message);
             } else if self.store.has_overflow() {
                 // The id is its handler's idempotency key.
                 self.enqueue(

@@ -53,7 +53,7 @@ impl Edit<'_, '_, '_> {
         reject(UpdateStatus::Invalid, text)
     }
 
-    /// Applies a failure. Returns whether it was escalated past the root.
+    /// Applies a failure. For supervision, only a message's first counts. Returns whether it was escalated past the root.
     pub(super) fn fail(
         &mut self,
         name: &str,
@@ -61,7 +61,12 @@ impl Edit<'_, '_, '_> {
         type_policy: Supervision,
     ) -> Result<bool, Rejection> {
         let error = &failure.error[..failure.error.floor_char_boundary(ENTITY_ERROR_BYTES)];
+        let message = self.entity(name)?.deliverable_mut(failure.message);
+        let is_repeated = message.is_some_and(|message| message.attempts > 0);
         self.count_attempt(name, failure, error)?;
+        if is_repeated && self.store.has_signals {
+            return Ok(false);
+        }
         // The entities that share the outcome: the failed one, and each ancestor that it is escalated to.
         let mut path = Vec::new();
         let mut current = name.to_owned();
@@ -126,6 +131,8 @@ impl Edit<'_, '_, '_> {
             message.clear_suspicion();
         }
         message.attempts = message.attempts.saturating_add(1);
+        message.handler_id.clone_from(&failure.handler_id);
+        message.blocks |= failure.blocks;
         error.clone_into(&mut message.error);
         if message.attempts >= failure.max_attempts {
             return self.park(name, id, error);
@@ -156,8 +163,7 @@ impl Edit<'_, '_, '_> {
         message.clear_suspicion();
         if let Some(open) = &mut message.invocation {
             open.waits.clear();
-            open.awaited.clear();
-            open.is_waiting = false;
+            open.stop_waiting();
         }
         entity.parked.push(message);
         Ok(())

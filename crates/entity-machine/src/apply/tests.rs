@@ -2,9 +2,11 @@
 
 mod invocation;
 mod mailbox;
+mod signals;
 mod supervision;
 
 use types::entity::*;
+use types::epoch::{CLUSTER_VERSION, ENTITIES_SINCE, JOURNALS_SINCE, SIGNALS_SINCE};
 
 use crate::*;
 use machine::command::{Body, CompactStep, NamespaceSettings};
@@ -23,6 +25,12 @@ const MACHINE: machine::Machine = machine::Machine {
 
 /// A replica with an application, whose only shard member 1 owns at epoch 1.
 struct App(Replica);
+
+impl From<EntityChange> for Body {
+    fn from(change: EntityChange) -> Body {
+        change.at(CLUSTER_VERSION)
+    }
+}
 
 fn heartbeat(id: u64, stream: u64) -> Body {
     let member = Member {
@@ -122,6 +130,7 @@ impl App {
             version,
             messages: true,
             journals: true,
+            signals: true,
             ..LoadOne::default()
         }];
         self.query(EntityQueryKind::Load(Load { member: 1, entities }))
@@ -193,7 +202,7 @@ impl App {
         target.0.execute(apply(Some(EntityOptions::default())));
         let mut previous = None;
         while previous.as_ref().is_none_or(|step: &Import| !step.is_last) {
-            let step = read::export(&self.0.view, SPACE, previous.as_ref()).expect("memory");
+            let step = read::export(&self.0.view, SPACE, previous.as_ref(), CLUSTER_VERSION).expect("memory");
             assert_eq!(target.0.refusal(EntityChange::Import(step.clone()).into()), None);
             previous = Some(step);
         }
@@ -364,15 +373,56 @@ fn removing_the_table_refuses_members_and_keeps_the_state() {
 
 #[test]
 fn entities_require_their_cluster_version() {
-    for body in [heartbeat(1, 1), apply(Some(EntityOptions::default()))] {
-        assert_eq!(
-            MACHINE
-                .properties(&machine::testing::command(SPACE, body))
-                .unwrap()
-                .min_cluster_version,
-            types::epoch::ENTITIES_SINCE
-        );
-    }
+    let required = |body| {
+        MACHINE
+            .properties(&machine::testing::command(SPACE, body))
+            .unwrap()
+            .min_cluster_version
+    };
+    let heartbeat = |has_signals| {
+        let member = Member {
+            has_signals,
+            ..Member::default()
+        };
+        EntityChange::Heartbeat(Heartbeat {
+            member,
+            ..Heartbeat::default()
+        })
+    };
+    assert_eq!(required(apply(Some(EntityOptions::default()))), ENTITIES_SINCE);
+    assert_eq!(required(heartbeat(false).at(JOURNALS_SINCE)), ENTITIES_SINCE);
+    assert_eq!(required(heartbeat(true).at(JOURNALS_SINCE)), SIGNALS_SINCE);
+    assert_eq!(required(heartbeat(false).into()), SIGNALS_SINCE);
+}
+
+#[test]
+fn a_restore_remembers_requests_for_their_retention() {
+    let mut source = App::new();
+    source.configure(EntityOptions {
+        request_retention_ms: 10 * ENTITY_RESPONSE_RETENTION_MS,
+        ..EntityOptions::default()
+    });
+    source.must("cart/a", |update| update.responses = response("r", "first"));
+    let mut target = source.restored();
+    target.wait(5 * ENTITY_RESPONSE_RETENTION_MS);
+    let repeated = target.commit("cart/a", |update| update.responses = response("r", "second"));
+    assert_eq!(repeated.duplicates, response("r", "first"));
+}
+
+#[test]
+fn an_application_has_its_own_quota() {
+    let mut app = App::new();
+    let mut write = |quota_bytes, name| {
+        app.configure(EntityOptions {
+            quota_bytes,
+            ..EntityOptions::default()
+        });
+        app.commit(name, |update| update.state = state(1, &"x".repeat(100)))
+            .status()
+    };
+    assert_eq!(write(100, "cart/a"), UpdateStatus::Committed);
+    assert_eq!(write(100, "cart/b"), UpdateStatus::Exhausted);
+    assert_eq!(write(1000, "cart/b"), UpdateStatus::Committed);
 }
 
 #[test]
@@ -448,7 +498,7 @@ fn import_copies_entities_and_keeps_the_time_until_a_timer() {
         ..Replica::new(MACHINE)
     });
     target.0.execute(apply(Some(EntityOptions::default())));
-    let mut step = read::export(&source.0.view, SPACE, None).expect("memory");
+    let mut step = read::export(&source.0.view, SPACE, None, CLUSTER_VERSION).expect("memory");
     let first = EntityChange::Import(step.clone());
     loop {
         assert_eq!(target.0.refusal(EntityChange::Import(step.clone()).into()), None);
@@ -456,7 +506,7 @@ fn import_copies_entities_and_keeps_the_time_until_a_timer() {
             break;
         }
         assert_eq!(target.0.refusal(heartbeat(1, 1)), Some(RefusalKind::Restoring));
-        step = read::export(&source.0.view, SPACE, Some(&step)).expect("memory");
+        step = read::export(&source.0.view, SPACE, Some(&step), CLUSTER_VERSION).expect("memory");
     }
     assert_eq!(target.0.refusal(first.clone().into()), None);
     assert_eq!(target.0.refusal(heartbeat(1, 1)), None);

@@ -90,13 +90,20 @@ pub(super) fn update(update: &Update) -> Result<(), String> {
     )?;
     update.results.values().try_for_each(|result| outcome(result))?;
     update.invocation.as_deref().map_or(Ok(()), invocation)?;
+    let handler_id = update
+        .failure
+        .as_ref()
+        .map_or(0, |failure| failure.handler_id.len());
+    at_most("the length of a request id", handler_id, ENTITY_REQUEST_ID_BYTES)?;
     update.supervision.iter().try_for_each(supervision)?;
     update
         .actions
         .iter()
         .try_for_each(|effect| action(&update.entity, effect))?;
     let is_post = |effect: &Action| {
-        effect.kind() == ActionKind::Send && effect.timer.is_empty() && is_own(&update.entity, effect)
+        matches!(effect.kind(), ActionKind::Send | ActionKind::Signal)
+            && effect.timer.is_empty()
+            && is_own(&update.entity, effect)
     };
     let only_posts =
         !update.changes_entity() && update.started.is_empty() && update.actions.iter().all(is_post);
@@ -169,6 +176,12 @@ fn invocation(update: &InvocationUpdate) -> Result<(), String> {
             "an invocation is for a message or for a call",
         )?;
     }
+    let progress_bytes = update.progress.as_ref().map_or(0, |progress| progress.len());
+    at_most(
+        "the size of the progress in bytes",
+        progress_bytes,
+        ENTITY_PROGRESS_BYTES,
+    )?;
     at_most("the number of steps", update.steps.len(), ENTITY_ACTIONS)?;
     at_most(
         "the number of awaited steps",
@@ -191,8 +204,8 @@ fn invocation(update: &InvocationUpdate) -> Result<(), String> {
             ENTITY_REQUEST_ID_BYTES,
         )?;
         require(
-            step.result.is_some() == (kind == StepKind::Read),
-            "only a read begins with its result",
+            step.result.is_some() == kind.is_observation(),
+            "only a read or a patch begins with its result",
         )?;
         at_most(
             "the number of steps that one follows",
@@ -212,7 +225,7 @@ fn action(name: &str, action: &Action) -> Result<(), String> {
     let kind = ActionKind::try_from(action.kind).map_err(|_| "unknown kind of action")?;
     at_most(
         "the length of a request id",
-        action.request_id.len(),
+        action.request_id.len().max(action.handler_id.len()),
         ENTITY_REQUEST_ID_BYTES,
     )?;
     let is_own = is_own(name, action);
@@ -229,7 +242,11 @@ fn action(name: &str, action: &Action) -> Result<(), String> {
         "an entity can only set its own timers",
     )?;
     match kind {
-        ActionKind::Send => {
+        ActionKind::Send | ActionKind::Signal => {
+            require(
+                is_own || kind == ActionKind::Send,
+                "a signal must be for the update's own entity",
+            )?;
             // A member may name its own timers' methods like notifications. Others could forge those.
             let own_method = action
                 .method

@@ -111,6 +111,17 @@ impl Client {
             .await
     }
 
+    /// Returns a page of the journals that new code must be able to replay, or records the verdict. Idempotent. Needs cluster
+    /// version 15.
+    pub async fn check_replay(
+        &self,
+        request: v1::CheckReplayRequest,
+    ) -> Result<v1::CheckReplayResponse, Error> {
+        let send = |mut stub: Stub, request| async move { stub.check_replay(request).await };
+        self.unary(self.plan_for_entities("EntityStore.CheckReplay"), request, send)
+            .await
+    }
+
     /// Returns the options that the client was created with.
     pub fn options(&self) -> &Options {
         self.inner.pool.options()

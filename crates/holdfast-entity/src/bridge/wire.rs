@@ -1,8 +1,10 @@
 //! The bridge's messages. Payloads and state are JSON text inside strings, so the bridge never parses them.
 
+use crate::error::with_class;
+use crate::steps::RunOptions;
 use crate::{Effects, Error, ErrorKind, HandlerError, TypeInfo, v1};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,8 +32,16 @@ pub enum Op {
     Executed,
     /// [`Step`].
     Sleep,
+    /// [`Step`]: returns the value of the signal `name`.
+    Wait,
+    /// Ends the [`Op::Wait`] with this ID, so that it takes no signal. It has no reply.
+    Abandon,
+    /// [`Note`], with the ID of an [`Output::Invoke`]. It has no reply.
+    Note,
     /// [`Request`]: returns its result.
     Result,
+    /// [`Request`]: returns its progress.
+    Progress,
     /// [`Request`].
     CancelRequest,
     /// [`Kit`]: moves the test kit's clock.
@@ -51,6 +61,12 @@ pub struct Host {
     /// Those that are durable.
     #[serde(default)]
     pub durable: BTreeSet<String>,
+    /// The choice of the types that have made one.
+    #[serde(default)]
+    pub blocks_when_parked: BTreeMap<String, bool>,
+    /// Keeps the test kit from replaying handlers.
+    #[serde(default)]
+    pub no_replay: bool,
     /// Uses a [`TestKit`](crate::TestKit) instead of the cluster.
     #[serde(default)]
     pub test: bool,
@@ -116,6 +132,7 @@ pub struct Call {
     payload: String,
     kind: i32,
     request_id: String,
+    signaled_request_id: String,
     delay_ms: u64,
     traceparent: String,
     tracestate: String,
@@ -137,6 +154,7 @@ impl From<Call> for v1::EntityCall {
             traceparent: call.traceparent,
             tracestate: call.tracestate,
             step: None,
+            signaled_request_id: call.signaled_request_id,
         }
     }
 }
@@ -150,6 +168,28 @@ pub struct Step {
     /// Tells a `run` from others with its name.
     pub arguments: String,
     pub time_ms: u64,
+    attempts: Option<u32>,
+    timeout_ms: Option<u64>,
+}
+
+impl Step {
+    pub fn options(&self) -> RunOptions {
+        RunOptions {
+            attempts: self.attempts,
+            timeout: self.timeout_ms.map(Duration::from_millis),
+        }
+    }
+}
+
+/// What a handler tells its journal without waiting.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Note {
+    /// A patch whose new branch it takes.
+    pub patch: Option<String>,
+    pub deprecated: bool,
+    pub progress: Option<String>,
+    pub allow_cancel: bool,
 }
 
 #[derive(Deserialize)]
@@ -185,7 +225,18 @@ struct Action {
 
 impl Done {
     pub fn into_result(self) -> Result<Effects, HandlerError> {
-        if let Some(Fault { kind, message }) = self.error {
+        if let Some(Fault {
+            kind,
+            message,
+            class_info,
+        }) = self.error
+        {
+            let message = with_class(v1::EntityError {
+                kind,
+                message,
+                class_info,
+            })
+            .message;
             return Err(match v1::EntityErrorKind::try_from(kind).map(ErrorKind::from) {
                 Ok(ErrorKind::Rejected) => HandlerError::Rejected(message),
                 Ok(ErrorKind::Unimplemented) => HandlerError::Unimplemented(message),
@@ -201,7 +252,7 @@ impl Done {
             delay_ms: action.delay_ms,
             timer: action.timer,
             supervision: action.supervision.map(Into::into),
-            request_id: String::new(),
+            ..Default::default()
         });
         Ok(Effects {
             response: self.response.into_bytes(),
@@ -227,6 +278,8 @@ pub struct Kit {
 pub struct Fault {
     kind: i32,
     message: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    class_info: String,
 }
 
 /// A line for the program.
@@ -254,9 +307,14 @@ pub enum Output<'a> {
         #[serde(skip_serializing_if = "str::is_empty")]
         tracestate: &'a str,
         read_only: bool,
+        /// Until [`Output::Live`], the only patches whose new branch it may take.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        patches: Option<&'a [String]>,
     },
-    /// Runs the function of the step `id`. The program responds with [`Op::Executed`].
-    Execute { id: u64 },
+    /// The invocation `id` has asked for all of its recorded steps.
+    Live { id: u64 },
+    /// Runs the function of the step `id`, which has this idempotency key. The program responds with [`Op::Executed`].
+    Execute { id: u64, key: String },
     /// The invocation's result is no longer needed. That is `quiet` unless it has timed out.
     Cancel { id: u64, quiet: bool },
 }
@@ -267,8 +325,19 @@ impl Output<'_> {
         let (payload, error) = match outcome.and_then(|bytes| String::from_utf8(bytes).map_err(not_text)) {
             Ok(payload) => (payload, None),
             Err(error) => {
-                let v1::EntityError { kind, message } = error.into();
-                (String::new(), Some(Fault { kind, message }))
+                let v1::EntityError {
+                    kind,
+                    message,
+                    class_info,
+                } = error.into();
+                (
+                    String::new(),
+                    Some(Fault {
+                        kind,
+                        message,
+                        class_info,
+                    }),
+                )
             }
         };
         let payload = &payload;

@@ -226,14 +226,22 @@ impl Actor {
             self.work.is_woken = true;
             return;
         }
-        let message = format!(
-            "{} is busy with invocation {} of {}",
-            self.name, running.id, running.method
-        );
+        let v1::EntityMessage {
+            id, method, error, ..
+        } = running;
+        let message = if running.blocks {
+            format!(
+                "{} is blocked until its parked request {id} for {method} is retried or dropped: {error}",
+                self.name
+            )
+        } else {
+            format!("{} is busy with invocation {id} of {method}", self.name)
+        };
         for call in self.work.calls.drain(..) {
             let error = Error::new(ErrorKind::Unavailable, message.as_str());
             call.respond_with(v1::OwnerResponse {
                 busy: true,
+                parked: running.blocks,
                 ..to_response(Err(error))
             });
         }
@@ -259,6 +267,7 @@ impl Actor {
             version: self.entity.version,
             messages,
             journals: true,
+            signals: true,
             first_step: 0,
             requests: repeated.map(|call| identify(&call.request)).collect(),
         };
@@ -447,6 +456,7 @@ impl Actor {
         match (job, result) {
             (_, Err(HandlerError::Failed(error))) => tracing::warn!(entity, error, "a handler failed"),
             (Job::Message(v1::EntityMessage { method, .. }), Err(error)) if !job.is_call() => {
+                let error = Error::from(error.clone()).without_class();
                 tracing::info!(entity, method, %error, "a message was rejected");
             }
             _ => {}

@@ -33,6 +33,7 @@ impl Job {
                 invocation: Some(open),
                 ..
             }) => open.handler_id.as_str().into(),
+            Job::Message(message) if !message.handler_id.is_empty() => message.handler_id.as_str().into(),
             Job::Message(message) => format!("$message-{}", message.id).into(),
             Job::Call(call) => call.request.request_id.as_str().into(),
         }
@@ -52,6 +53,17 @@ impl Job {
             Job::Activate => false,
             Job::Message(message) => message.invocation.as_ref().is_some_and(|open| open.is_call),
             Job::Call(_) => true,
+        }
+    }
+
+    /// Whether the IDs that it derives depend on its content. Work that began without that keeps its IDs.
+    pub(super) fn is_keyed(&self) -> bool {
+        match self {
+            Job::Message(message) => message
+                .invocation
+                .as_ref()
+                .map_or(!message.handler_id.is_empty(), |open| open.keyed),
+            Job::Activate | Job::Call(_) => true,
         }
     }
 
@@ -218,7 +230,7 @@ impl Batch {
                 0
             },
             error: error.message.clone(),
-            max_attempts: 0,
+            ..Default::default()
         });
         match &job {
             Job::Call(call) => {

@@ -23,6 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 /// How long a member does without shards because it was asked for a handler that it lacks.
 const MISSING_TIME: Duration = Duration::from_secs(60);
+/// How long a member that lacks a patch waits for one that has it, before it parks the invocations that need it.
+const PATCH_TIME: Duration = Duration::from_secs(30);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -112,6 +114,16 @@ impl Runtime {
         is_elsewhere
     }
 
+    /// Returns whether to leave a journal with an unknown patch to newer code, and asks the controllers to move the shards.
+    pub(super) fn defers_patch(&self, patch: &str) -> bool {
+        let mut missing = self.missing.lock();
+        let found_at = missing.entry(format!("${patch}")).or_insert_with(|| {
+            self.shared.membership.request_heartbeat();
+            Instant::now()
+        });
+        found_at.elapsed() < PATCH_TIME
+    }
+
     /// Returns the types and handlers that were asked for recently, and that another member still has.
     pub(super) fn still_missing(&self) -> Vec<String> {
         let view = self.shared.membership.view();
@@ -120,7 +132,7 @@ impl Runtime {
             asked_at.elapsed() < MISSING_TIME
                 && view
                     .as_ref()
-                    .is_some_and(|view| view.has_elsewhere(self.shared.id, name))
+                    .is_some_and(|view| name.starts_with('$') || view.has_elsewhere(self.shared.id, name))
         });
         missing.keys().cloned().collect()
     }

@@ -15,24 +15,24 @@
 
 mod calls;
 mod driver;
-mod replay;
+mod signals;
 
 pub(super) use driver::{Interruption, Origin, Progress};
 
 use super::Runtime;
 use super::batch::Job;
-use crate::entity::millis;
 use crate::error::{Outcome, from_response, to_response};
-use crate::limits::{ENTITY_CONCURRENT_CALLS, ENTITY_PAYLOAD_BYTES, retry_delay_ms};
+use crate::keys::Keys;
+use crate::limits::{ENTITY_CONCURRENT_CALLS, retry_delay_ms};
+use crate::replay::{REPLAY_TIMEOUT, Replay};
 use crate::request::{commit_error, first_response};
-use crate::router::check_size;
+use crate::steps::{RunOptions, ended, execute};
 use crate::v1::{self, JournalStepKind as Kind, UpdateStatus};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Invocation};
 use driver::State;
 use parking_lot::Mutex;
 use prost::Message;
-use replay::Replay;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -40,8 +40,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The longest sleep for which a handler stays in memory.
 const SHORT_SLEEP: Duration = Duration::from_secs(1);
-/// How long a rerun may take to ask for its next recorded step, while a concurrent one that is new waits.
-const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer timeouts of a step are shortened to this, so that a deadline cannot overflow.
+const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The delay before a result is committed again.
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The request ID of an update that records a result.
@@ -55,6 +55,12 @@ pub(crate) struct Journal {
     /// False for a read-only call, and while the controllers do not know invocations.
     is_recorded: bool,
     is_durable: bool,
+    has_signals: bool,
+    /// See [`Job::is_keyed`].
+    is_keyed: bool,
+    /// See [`crate::Handlers::blocks_when_parked`].
+    blocks_when_parked: Option<bool>,
+    keys: OnceLock<Keys>,
     /// Whether a failure of the handler may lead to another run for the same request.
     is_retried: bool,
     started: Instant,
@@ -88,11 +94,14 @@ impl Drop for Activity<'_> {
     }
 }
 
-fn ended() -> Error {
-    Error::new(
-        ErrorKind::Unavailable,
-        "the calling handler has ended, or will be repeated",
-    )
+/// Counts an effect as running until it is dropped.
+struct Executing<'a>(&'a Journal);
+
+impl Drop for Executing<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().executing -= 1;
+        self.0.changed.notify_waiters();
+    }
 }
 
 impl Journal {
@@ -105,12 +114,15 @@ impl Journal {
             Job::Message(message) => Some(message),
             Job::Activate | Job::Call(_) => None,
         };
+        let blank = Journal::blank(runtime, Some(entity));
         Arc::new(Journal {
             is_recorded,
+            is_keyed: blank.has_signals && job.is_keyed(),
+            blocks_when_parked: runtime.handlers.blocks_when_parked(kind),
             is_durable,
             is_retried: is_durable || !job.is_call() || job.is_retried_by_caller(),
             state: Mutex::new(State::new(running)),
-            ..Journal::blank(runtime, Some(entity))
+            ..blank
         })
     }
 
@@ -127,6 +139,10 @@ impl Journal {
             task: task.cloned(),
             is_recorded: false,
             is_durable: false,
+            has_signals: runtime.shared.has_signals(),
+            is_keyed: false,
+            blocks_when_parked: None,
+            keys: OnceLock::new(),
             is_retried: false,
             started: Instant::now(),
             state: Mutex::new(State::new(None)),
@@ -134,6 +150,24 @@ impl Journal {
             changed: Notify::new(),
             calls: Semaphore::new(ENTITY_CONCURRENT_CALLS),
             closed: CancellationToken::new(),
+        }
+    }
+
+    /// Notes the request, before its handler runs.
+    pub(super) fn identify(&self, invocation: &Invocation) {
+        self.keys.get_or_init(|| Keys::new(invocation));
+    }
+
+    fn keys(&self) -> &Keys {
+        self.keys
+            .get()
+            .expect("a handler that records steps is identified")
+    }
+
+    /// See [`Keys::name_messages`].
+    pub(super) fn name_messages(&self, actions: &mut [v1::EntityAction]) {
+        if self.has_signals {
+            self.keys().name_messages(actions);
         }
     }
 
@@ -216,28 +250,37 @@ impl Journal {
         }
     }
 
-    /// Performs an effect outside Holdfast, unless its result is recorded. `digest` identifies its arguments.
+    /// Performs an effect outside Holdfast, unless its result is recorded. `action` gets its idempotency key.
     pub(crate) async fn run<F: Future<Output = Outcome>>(
         &self,
-        name: &str,
-        digest: u64,
-        mut action: impl FnMut() -> F,
+        mut asked: v1::JournalStep,
+        options: RunOptions,
+        mut action: impl FnMut(String) -> F,
     ) -> Outcome {
-        let asked = v1::JournalStep {
-            kind: Kind::JournalRun.into(),
-            method: name.to_owned(),
-            digest,
-            ..Default::default()
-        };
+        let limit = options
+            .timeout
+            .unwrap_or(self.runtime.handler_timeout)
+            .min(MAX_STEP_TIMEOUT);
+        if let Some(keys) = self.keys.get() {
+            asked.request_id = keys.for_effect(&asked, self.is_durable);
+        }
         let run = async {
             let mut tries = 0;
             loop {
-                let mut begun = self.begin(self.next_try(&asked, tries)).await?;
+                let mut begun = self.begin(self.next_try(&asked, tries, options.attempts)).await?;
+                if !begun.step.request_id.is_empty() {
+                    asked.request_id.clone_from(&begun.step.request_id);
+                }
                 let outcome = match begun.step.result.take() {
                     Some(result) => from_response(result),
                     None => {
                         let _working = self.activity(None);
-                        let outcome = self.execute(action()).await;
+                        let _unfinished = self.runtime.effects.begin(Instant::now() + limit).await;
+                        self.state.lock().executing += 1;
+                        let _executing = Executing(self);
+                        // Its timeout comes before the handler's, so that the handler can catch it.
+                        self.renew_from(Instant::now() + limit);
+                        let outcome = execute(action(asked.request_id.clone()), limit).await;
                         self.record(begun.step.number, outcome).await.ok_or_else(ended)?
                     }
                 };
@@ -250,30 +293,7 @@ impl Journal {
         self.perform(run).await
     }
 
-    /// Makes one try of an effect. Its timeout comes before the handler's, so that the handler can catch it.
-    async fn execute(&self, effect: impl Future<Output = Outcome>) -> Outcome {
-        let limit = self.runtime.handler_timeout;
-        self.renew_from(Instant::now() + limit);
-        let timed_out = |_| {
-            Err(Error::new(
-                ErrorKind::Failed,
-                format!("the step timed out after {limit:?}"),
-            ))
-        };
-        timeout(limit, effect)
-            .await
-            .unwrap_or_else(timed_out)
-            .and_then(check_result)
-    }
-
-    pub(crate) async fn sleep(&self, time: Duration) -> Result<(), Error> {
-        let asked = v1::JournalStep {
-            kind: Kind::JournalSleep.into(),
-            digest: millis(time),
-            delay_ms: millis(time),
-            cancelable: true,
-            ..Default::default()
-        };
+    pub(crate) async fn sleep(&self, asked: v1::JournalStep) -> Result<(), Error> {
         self.perform(self.pass_time(asked)).await
     }
 
@@ -302,10 +322,17 @@ impl Journal {
 
     /// Returns the step for one try of a call or an effect. A handler that has seen an error is presumably compensating,
     /// which a cancellation must not cut short.
-    fn next_try(&self, asked: &v1::JournalStep, tries: u32) -> v1::JournalStep {
+    fn next_try(&self, asked: &v1::JournalStep, tries: u32, attempts: Option<u32>) -> v1::JournalStep {
+        let default = || {
+            if self.is_durable {
+                self.runtime.shared.max_attempts()
+            } else {
+                1
+            }
+        };
         v1::JournalStep {
             cancelable: !self.state.lock().has_seen_error,
-            last_try: !self.is_durable || tries + 1 >= self.runtime.shared.max_attempts(),
+            last_try: tries + 1 >= attempts.unwrap_or_else(default),
             ..asked.clone()
         }
     }
@@ -319,7 +346,7 @@ impl Journal {
         self.state
             .lock()
             .replay
-            .note_result(step.number, outcome.as_ref().err());
+            .note_result(&step, outcome.as_ref().err());
         if step.last_try || !outcome.as_ref().is_err_and(Error::is_transient) {
             self.state.lock().has_seen_error |= outcome.is_err();
             return Some(outcome);
@@ -365,6 +392,15 @@ impl Journal {
         } else {
             None
         };
+        Ok(Begun {
+            step: self.submit(step, is_new).await?,
+            is_new,
+            _permit: permit,
+        })
+    }
+
+    /// Commits a step, and returns it with the result that the controllers have given it, if any.
+    async fn submit(&self, step: v1::JournalStep, is_new: bool) -> Result<v1::JournalStep, Error> {
         let _working = self.activity(None);
         let committed = self.state.lock().queue(step, is_new)?;
         self.work.notify_one();
@@ -372,13 +408,7 @@ impl Journal {
         let Ok(step) = committed.await else {
             return std::future::pending().await;
         };
-        let step = step?;
-        self.renew(&step);
-        Ok(Begun {
-            step,
-            is_new,
-            _permit: permit,
-        })
+        step.inspect(|step| self.renew(step))
     }
 
     /// Holds back a new step until the handler has asked for all recorded ones. If it does not, it has changed its course.
@@ -416,12 +446,4 @@ impl Journal {
             self.renew_from(Instant::now());
         }
     }
-}
-
-fn check_result(result: Vec<u8>) -> Outcome {
-    let checked = check_size("the step's result", result.len(), ENTITY_PAYLOAD_BYTES);
-    checked.map_or_else(
-        |message| Err(Error::new(ErrorKind::Invalid, message)),
-        |()| Ok(result),
-    )
 }

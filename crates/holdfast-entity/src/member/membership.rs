@@ -26,6 +26,7 @@ pub(super) struct View {
     /// The application's options, with defaults.
     pub(super) options: v1::EntityOptions,
     pub(super) has_journals: bool,
+    pub(super) has_signals: bool,
     pub(super) handovers: Vec<v1::Handover>,
     pub(super) other_methods: Vec<String>,
     ticket_key: Vec<u8>,
@@ -50,6 +51,7 @@ impl View {
             },
             application,
             has_journals: status.journals,
+            has_signals: status.signals,
             handovers: status.handovers,
             other_methods: status.other_methods,
             ticket_key: status.ticket_key,
@@ -151,6 +153,7 @@ pub(super) async fn attach(runtime: &Runtime, identity: v1::ApplicationMember) -
         handover: Some(runtime.handover()),
         methods: runtime.methods.clone(),
         missing: runtime.still_missing(),
+        signals: true,
         member: Some(v1::ApplicationMember {
             draining: runtime.draining.is_cancelled(),
             active: shared.table.lock().active() as u64,

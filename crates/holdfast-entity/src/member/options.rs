@@ -87,10 +87,7 @@ impl MemberOptions {
     ///
     /// `Invalid` if a variable is missing or wrong, or the port cannot be bound.
     pub async fn from_env() -> Result<MemberOptions, Error> {
-        let name = variable("HOLDFAST_SERVICE");
-        let name = name
-            .ok_or_else(|| invalid("set HOLDFAST_SERVICE to the name of the application's service".into()))?;
-        let service = ServiceName::new(&variable("HOLDFAST_NAMESPACE").unwrap_or_default(), &name);
+        let service = service_from_env()?;
         MemberOptions::from_env_with(client_from_env()?, service).await
     }
 
@@ -135,6 +132,16 @@ impl MemberOptions {
         }
         Ok(options)
     }
+}
+
+pub(crate) fn service_from_env() -> Result<ServiceName, Error> {
+    let name = variable("HOLDFAST_SERVICE");
+    let name =
+        name.ok_or_else(|| invalid("set HOLDFAST_SERVICE to the name of the application's service".into()))?;
+    Ok(ServiceName::new(
+        &variable("HOLDFAST_NAMESPACE").unwrap_or_default(),
+        &name,
+    ))
 }
 
 /// Creates a client from the variables that the CLI reads.

@@ -70,6 +70,7 @@ impl Runtime {
             let request = v1::LoadEntity {
                 entity: name.clone(),
                 journals: true,
+                signals: true,
                 ..Default::default()
             };
             let loaded = self.shared.store.load(request).await?;

@@ -179,6 +179,7 @@ impl Server {
             is_new = true;
         }
         let has_journals = view.has_journals;
+        let has_signals = view.has_signals;
         drop(view);
         call.step = call
             .step
@@ -194,6 +195,11 @@ impl Server {
             Error::new(ErrorKind::Exhausted, message)
         })?;
         match call.kind() {
+            EntityCallKind::CallSignal if !has_signals => Err(Error::new(
+                ErrorKind::Unimplemented,
+                "signals need cluster version 15; upgrade all controllers",
+            )),
+            EntityCallKind::CallSignal => Box::pin(self.store_message(call, true)).await,
             EntityCallKind::CallSend => Box::pin(self.store_message(call, has_journals && !is_new)).await,
             EntityCallKind::CallWake => {
                 shared
@@ -215,6 +221,7 @@ impl Server {
                     Some(Call {
                         request: call,
                         is_new,
+                        is_suspect: request.interrupted && has_signals,
                         digest,
                         reply,
                     }),
@@ -226,7 +233,7 @@ impl Server {
         }
     }
 
-    /// Commits a caller's one-way message, which waits neither for the entity's state nor for its handlers. Its result is
+    /// Commits a caller's one-way message or signal, which waits neither for the entity's state nor for its handlers. Its result is
     /// kept only if the caller knows the request ID with which to ask for it.
     async fn store_message(
         &self,
@@ -243,6 +250,12 @@ impl Server {
             .ok_or_else(not_owner)?;
         let mut update = message_update(&call);
         let mut outcome = Ok(Vec::new());
+        if runtime.shared.has_signals() {
+            update
+                .actions
+                .iter_mut()
+                .for_each(|send| send.handler_id.clone_from(&call.request_id));
+        }
         if !keeps_result {
             update.actions.iter_mut().for_each(|send| send.request_id.clear());
         }

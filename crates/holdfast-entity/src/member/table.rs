@@ -23,6 +23,8 @@ pub(super) struct Call {
     pub(super) request: v1::EntityCall,
     /// Whether its request ID cannot have a response yet.
     pub(super) is_new: bool,
+    /// Whether an earlier attempt may have ended its member.
+    pub(super) is_suspect: bool,
     /// Tells it from another request with the same ID, or is 0.
     pub(super) digest: u64,
     pub(super) reply: oneshot::Sender<v1::OwnerResponse>,

@@ -1,14 +1,20 @@
 //! The test kit's model of what the controllers store.
 
+use super::clock::{Clock, Timer, TimerKey};
 use crate::entity::millis;
 use crate::v1::{self, EntityActionKind as Action, SupervisionStrategy as Strategy};
 use crate::{EXPIRE, Effects, Error, ErrorKind, FAILED, TERMINATED, TypeInfo, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::sync::OwnedMutexGuard;
 
 #[derive(Default)]
 pub struct Records {
-    pub now_ms: u64,
+    pub clock: Clock,
+    /// Whether handlers are rehearsed before their steps.
+    pub replays: bool,
+    /// The first failure of a message that `advance` has not reported.
+    pub failure: Option<Error>,
     /// By entity and request ID.
     pub requests: BTreeMap<(String, String), Request>,
     entities: BTreeMap<String, Record>,
@@ -28,13 +34,22 @@ pub struct Request {
 #[derive(Default)]
 pub struct Record {
     pub state: Option<v1::EntityState>,
-    /// Held while a handler runs.
+    /// Held while a handler runs that writes.
     pub turn: Arc<tokio::sync::Mutex<()>>,
     is_active: bool,
     parent: Option<(String, v1::Supervision)>,
     restarts_ms: Vec<u64>,
     stopped: Option<String>,
+    is_stopped_with_parent: bool,
+    was_deleted: bool,
     watchers: BTreeSet<String>,
+    signals: Vec<Signal>,
+}
+
+struct Signal {
+    request_id: String,
+    name: String,
+    payload: Vec<u8>,
 }
 
 impl Record {
@@ -80,6 +95,13 @@ impl Message {
     }
 }
 
+pub enum Event {
+    /// A sleep or a wait has ended.
+    Timer,
+    /// With its entity's turn.
+    Message(Message, OwnedMutexGuard<()>),
+}
+
 impl Records {
     pub fn entry(&mut self, entity: &str) -> &mut Record {
         self.entities.entry(entity.to_owned()).or_default()
@@ -90,10 +112,72 @@ impl Records {
         self.last_id
     }
 
-    pub fn send(&mut self, message: Message, delay_ms: u64) {
+    pub fn send(&mut self, mut message: Message, delay_ms: u64) {
         self.cancel_timer(&message.entity, &message.timer);
-        let key = (self.now_ms.saturating_add(delay_ms), self.next_id());
+        let key = (self.clock.now_ms.saturating_add(delay_ms), self.next_id());
+        if message.request_id.is_empty() {
+            message.request_id = format!("test-{}", key.1);
+        }
         self.messages.insert(key, message);
+    }
+
+    /// Adds a sleep or a wait, which an earlier signal ends immediately.
+    pub fn schedule(&mut self, timer: Timer, delay_ms: u64) -> TimerKey {
+        let key = (self.clock.now_ms.saturating_add(delay_ms), self.next_id());
+        let entity = self.clock.tasks.get(&timer.task).map(|task| task.entity.clone());
+        self.clock.touch(timer.task, |task| task.waiting += 1);
+        self.clock.timers.insert(key, timer);
+        self.deliver_signals(&entity.unwrap_or_default());
+        key
+    }
+
+    /// Stores a signal for the request with an ID, or else for the entity's current or next one.
+    pub fn signal(&mut self, call: v1::EntityCall) -> Result<(), Error> {
+        let wanted = &call.signaled_request_id;
+        let running = self.clock.task_of(&call.entity).map(|(_, task)| &task.request_id);
+        let pending = self
+            .messages
+            .values()
+            .filter(|message| message.entity == call.entity && message.timer.is_empty());
+        let mut requests = running
+            .into_iter()
+            .chain(pending.map(|message| &message.request_id));
+        let request_id = requests.find(|id| wanted.is_empty() || *id == wanted).cloned();
+        let unknown = || {
+            Error::new(
+                ErrorKind::Invalid,
+                format!("{} has no such request that is pending or running", call.entity),
+            )
+        };
+        let request_id = request_id.ok_or_else(unknown)?;
+        self.entry(&call.entity).signals.push(Signal {
+            request_id,
+            name: call.method,
+            payload: call.payload,
+        });
+        self.deliver_signals(&call.entity);
+        Ok(())
+    }
+
+    fn deliver_signals(&mut self, entity: &str) {
+        let Some((id, task)) = self.clock.task_of(entity) else {
+            return;
+        };
+        let signals = &mut self.entities.entry(entity.to_owned()).or_default().signals;
+        let found = self
+            .clock
+            .timers
+            .iter()
+            .filter(|(_, timer)| timer.task == id)
+            .find_map(|(key, timer)| {
+                let is_awaited = |signal: &Signal| {
+                    signal.request_id == task.request_id && timer.signal.as_ref() == Some(&signal.name)
+                };
+                Some((*key, signals.iter().position(is_awaited)?))
+            });
+        if let Some((key, position)) = found {
+            self.clock.end_timer(key, Ok(signals.remove(position).payload));
+        }
     }
 
     /// Removes a caller's pending message. Returns whether there was one.
@@ -108,19 +192,34 @@ impl Records {
         true
     }
 
-    /// Removes the first message that is due by `end_ms`, and moves the clock to it, or else to `end_ms`.
-    pub fn next_message(&mut self, end_ms: u64) -> Option<Message> {
-        let is_stopped = |entity| {
-            self.entities
-                .get(entity)
-                .is_some_and(|record| record.stopped.is_some())
-        };
+    /// Moves the clock to the first thing that is due by `end_ms`, or that a sleep lets pass. If there is none, moves it to `end_ms`.
+    pub fn next_event(&mut self, end_ms: u64) -> Option<Event> {
         let mut due = self.messages.range(..=(end_ms, u64::MAX));
-        let key = due
-            .find(|(_, message)| !is_stopped(&message.entity))
-            .map(|(key, _)| *key);
-        self.now_ms = self.now_ms.max(key.map_or(end_ms, |(due_ms, _)| due_ms));
-        self.messages.remove(&key?)
+        let message = due.find_map(|(key, message)| {
+            let record = self.entities.entry(message.entity.clone()).or_default();
+            let turn = record
+                .turn
+                .clone()
+                .try_lock_owned()
+                .ok()
+                .filter(|_| record.stopped.is_none())?;
+            Some((*key, turn))
+        });
+        let clock = &mut self.clock;
+        let timer = clock
+            .timers
+            .keys()
+            .next()
+            .filter(|(due_ms, _)| *due_ms <= end_ms.max(clock.now_ms) || clock.has_sleeper());
+        if timer.is_some_and(|timer| message.as_ref().is_none_or(|(key, _)| timer < key)) {
+            clock.fire_first();
+            return Some(Event::Timer);
+        }
+        clock.now_ms = clock
+            .now_ms
+            .max(message.as_ref().map_or(end_ms, |((due_ms, _), _)| *due_ms));
+        let (key, turn) = message?;
+        Some(Event::Message(self.messages.remove(&key)?, turn))
     }
 
     pub fn commit(&mut self, entity: &str, info: &TypeInfo, effects: Effects) -> Result<(), Error> {
@@ -128,12 +227,25 @@ impl Records {
             .map_err(|rule| Error::new(ErrorKind::Invalid, rule))?;
         let record = self.entry(entity);
         record.is_active = true;
+        record.was_deleted = false;
         if let Some(data) = effects.state {
             let schema = info.schema;
             record.state = Some(v1::EntityState { schema, data });
         }
+        let watches = effects
+            .actions
+            .iter()
+            .filter(|action| action.kind() == Action::ActionWatch);
+        let watched: Vec<String> = watches.map(|action| action.target.clone()).collect();
         for action in effects.actions {
             self.apply(entity, action);
+        }
+        for target in watched {
+            let has_messages = self.messages.values().any(|message| message.entity == target);
+            let record = self.entry(&target);
+            if record.was_deleted && record.parent.is_none() && !has_messages {
+                self.terminate(&target, "deleted");
+            }
         }
         if effects.delete {
             self.delete(entity);
@@ -201,7 +313,9 @@ impl Records {
             }
             Action::ActionUnwatch => drop(record.watchers.remove(entity)),
             Action::ActionStop => self.stop(target, "stopped by its parent"),
-            Action::ActionResume => (record.stopped, record.restarts_ms) = (None, Vec::new()),
+            Action::ActionResume => self.resume(target),
+            // Only callers send signals.
+            Action::ActionSignal => {}
         }
     }
 
@@ -212,6 +326,8 @@ impl Records {
         let record = self.entry(entity);
         *record = Record {
             turn: record.turn.clone(),
+            signals: std::mem::take(&mut record.signals),
+            was_deleted: true,
             ..Record::default()
         };
     }
@@ -234,7 +350,7 @@ impl Records {
             path.push(parent.clone());
             current = parent;
         };
-        let now_ms = self.now_ms;
+        let now_ms = self.clock.now_ms;
         let restarts = &mut self.entry(&current).restarts_ms;
         restarts.retain(|at_ms| now_ms - at_ms < policy.window_ms);
         let may_restart = restarts.len() < policy.max_restarts as usize;
@@ -254,6 +370,29 @@ impl Records {
         record.stopped = Some(reason.to_owned());
         record.is_active = false;
         self.terminate(entity, reason);
+        for child in self.children(entity, |child| child.stopped.is_none()) {
+            self.entry(&child).is_stopped_with_parent = true;
+            self.stop(&child, &format!("its parent {entity} is stopped"));
+        }
+    }
+
+    fn resume(&mut self, entity: &str) {
+        let record = self.entry(entity);
+        record.stopped = None;
+        record.is_stopped_with_parent = false;
+        record.restarts_ms.clear();
+        for child in self.children(entity, |child| child.is_stopped_with_parent) {
+            self.resume(&child);
+        }
+    }
+
+    fn children(&self, entity: &str, is_wanted: impl Fn(&Record) -> bool) -> Vec<String> {
+        let is_child = |record: &Record| record.parent.as_ref().is_some_and(|(parent, _)| parent == entity);
+        let children = self
+            .entities
+            .iter()
+            .filter(|(_, record)| is_child(record) && is_wanted(record));
+        children.map(|(name, _)| name.clone()).collect()
     }
 
     fn terminate(&mut self, entity: &str, reason: &str) {

@@ -169,3 +169,125 @@ async fn old_state_is_migrated_and_new_state_is_refused() {
     kit.set_state("p/a", 3, json!({})).unwrap();
     assert_eq!(add(&kit, "p/a", 0).await, Err(ErrorKind::Schema));
 }
+
+async fn nap((): &mut (), ctx: &mut Context, seconds: u32) -> Result {
+    Ok(ctx.sleep(seconds * SECOND).await?)
+}
+
+async fn race((): &mut (), ctx: &mut Context, seconds: u32) -> Result<String> {
+    tokio::select! {
+        biased;
+        slept = ctx.sleep(3600 * SECOND) => Ok(slept.map(|()| "deadline".into())?),
+        called = ctx.call("w/callee", "nap", seconds) => Ok(called.map(|()| "callee".into())?),
+    }
+}
+
+async fn vote((): &mut (), ctx: &mut Context, (): ()) -> Result<u32> {
+    ctx.set_progress("open")?;
+    Ok(ctx.wait_for("vote", 60 * SECOND).await?)
+}
+
+async fn pay_all((): &mut (), ctx: &mut Context, payees: std::collections::HashSet<u32>) -> Result {
+    for payee in payees {
+        ctx.step("pay").argument(payee).run(|_| async { Ok(()) }).await?;
+    }
+    Ok(())
+}
+
+async fn keys((): &mut (), ctx: &mut Context, _: u32) -> Result<Vec<String>> {
+    let mut keys = Vec::new();
+    for _ in 0..2 {
+        keys.push(ctx.step("charge").run(|key| async { Ok(key) }).await?);
+    }
+    Ok(keys)
+}
+
+fn workflows() -> TestKit {
+    let kind = EntityType::new("w")
+        .method("nap", nap)
+        .method("race", race)
+        .method("vote", vote)
+        .method("pay_all", pay_all)
+        .method("keys", keys);
+    TestKit::new(kind.durable("race").durable("pay_all"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_earlier_of_a_sleep_and_a_callee_wins() {
+    for (seconds, winner) in [(2, "callee"), (7200, "deadline")] {
+        assert_eq!(
+            workflows().call::<String>("w/a", "race", seconds).await.unwrap(),
+            winner
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_with_a_signal_a_cancellation_or_the_clock() {
+    let kit = workflows();
+    for entity in ["w/early", "w/late", "w/cancelled", "w/forgotten"] {
+        kit.with_request_id("r").send(entity, "vote", ()).await.unwrap();
+    }
+    kit.signal("w/early", "", "vote", 1).await.unwrap();
+    kit.advance(59 * SECOND).await.unwrap();
+    assert_eq!(kit.progress("w/late", "r").await, Ok(Some("open".to_owned())));
+    kit.signal("w/late", "r", "vote", 2).await.unwrap();
+    kit.cancel("w/cancelled", "r").await.unwrap();
+    kit.advance(SECOND).await.unwrap();
+    let result = async |entity| kit.try_result::<u32>(entity, "r").await;
+    assert_eq!(
+        [result("w/early").await, result("w/late").await],
+        [Ok(Some(1)), Ok(Some(2))]
+    );
+    assert!(result("w/cancelled").await.unwrap_err().is_cancelled());
+    assert!(result("w/forgotten").await.unwrap_err().is_timed_out());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loop_over_a_hash_set_is_found() {
+    let payees: Vec<u32> = (0..32).collect();
+    let error = workflows()
+        .call::<()>("w/a", "pay_all", &payees)
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .message
+            .contains("the arguments of the step \"pay\" have changed"),
+        "{error}"
+    );
+    assert_eq!(
+        workflows()
+            .with_replay(false)
+            .call("w/a", "pay_all", &payees)
+            .await,
+        Ok(())
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_depends_on_the_request_and_the_step_alone() {
+    let keys = async |entity, id, argument| {
+        workflows()
+            .with_request_id(id)
+            .call::<Vec<String>>(entity, "keys", argument)
+            .await
+            .unwrap()
+    };
+    let first = keys("w/a", "r", 1).await;
+    assert_eq!(keys("w/a", "r", 1).await, first);
+    let others = [
+        keys("w/b", "r", 1).await,
+        keys("w/a", "s", 1).await,
+        keys("w/a", "r", 2).await,
+        first,
+    ];
+    assert_eq!(
+        others
+            .iter()
+            .flatten()
+            .collect::<std::collections::BTreeSet<_>>()
+            .len(),
+        8
+    );
+}

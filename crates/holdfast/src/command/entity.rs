@@ -1,8 +1,9 @@
-//! `holdfast entity`: call, result, list, get, invocations, cancel, purge, delete, resume, shards, parked, bridge.
+//! `holdfast entity`: call, signal, result, list, get, invocations, cancel, purge, delete, resume, shards, parked, bridge.
 
 pub mod bridge;
 mod call;
 mod cancel;
+mod history;
 mod invocations;
 mod parked;
 mod payload;
@@ -41,6 +42,8 @@ pub struct Args {
 pub enum Command {
     /// Call an entity and print its response
     Call(call::Args),
+    /// Give a request the value that its handler waits for
+    Signal(call::SignalArgs),
     /// Print the result of a call or a one-way message, by its request ID
     Result(call::ResultArgs),
     /// List a service's entities by name
@@ -65,7 +68,7 @@ Examples:
 
 In JSON, a state or payload that is not JSON itself has the suffix _text or _base64 in its key.")]
     Get(Target),
-    /// List the handlers that are running, sleeping or waiting in a step
+    /// List the handlers that are running, sleeping or waiting in a step, or those that have ended
     Invocations(invocations::Args),
     /// Remove a pending message or a timer, or ask an invocation to end
     Cancel(cancel::Args),
@@ -142,7 +145,7 @@ struct Done<'a> {
 
 /// Runs the command.
 pub async fn run(global: &Global, output: Output, args: Args) -> Result {
-    let timeout = if matches!(args.command, Command::Call(_)) {
+    let timeout = if matches!(args.command, Command::Call(_) | Command::Signal(_)) {
         call::DEFAULT_TIMEOUT
     } else {
         global.timeout
@@ -150,6 +153,7 @@ pub async fn run(global: &Global, output: Output, args: Args) -> Result {
     let session = || super::session_with_default(global, output, timeout);
     match args.command {
         Command::Call(args) => call::run(&session()?, args).await,
+        Command::Signal(args) => call::signal(&session()?, args).await,
         Command::Result(args) => call::result(&session()?, args).await,
         Command::Invocations(args) => invocations::run(&session()?, args).await,
         Command::Cancel(args) => cancel::run(&session()?, args).await,

@@ -71,7 +71,7 @@ pub(super) fn clear(
             context,
             space,
             Kind::EntityApplication,
-            Kind::EntityOverflow,
+            Kind::EntityHistory,
             limit,
         )?;
     }

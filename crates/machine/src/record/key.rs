@@ -55,6 +55,8 @@ pub enum Kind {
     EntityStep = 0x16,
     /// Name, due time and id: a message that does not fit into its entity's record.
     EntityOverflow = 0x17,
+    /// Ring and slot: an invocation that has ended.
+    EntityHistory = 0x18,
     /// No key: the partition's clock and state hash.
     State = 0x40,
     /// Slot and namespace id: empty. Marks the key space of a deleted namespace as closed.

@@ -193,8 +193,12 @@ impl ServiceCache {
 
 /// Reads which schemas an application's entities have, and which its members can read.
 fn entity_schemas(view: &dyn View, space: Space) -> Result<EntitySchemas, ViewError> {
+    let usage = entity_machine::read::usage(view, space)?;
     let mut schemas = EntitySchemas {
-        stored: entity_machine::read::usage(view, space)?.schemas,
+        stored: usage.schemas,
+        failed_replay: usage
+            .failed_replay
+            .map(|verdict| (verdict.version, verdict.mismatch)),
         ..EntitySchemas::default()
     };
     for (kind, schema) in entity_machine::read::members(view, space)?

@@ -23,6 +23,7 @@ pub(super) async fn apply(
     request: v1::ApplyServiceRequest,
     session: Option<v1::Session>,
 ) -> Result<v1::ApplyServiceResponse, ServerError> {
+    let written: Spec = request.spec.as_ref().map(transcode).unwrap_or_default();
     let mut spec = validated_spec(&service.core, request.spec.unwrap_or_default())?;
     let namespace = namespace_or_default(&request.namespace);
     let name = service_space(namespace, &request.name);
@@ -43,6 +44,7 @@ pub(super) async fn apply(
     let mut warnings = service
         .resolve_images(namespace, &mut spec, desired.as_ref())
         .await;
+    spec.protect_members(&written, desired.as_ref());
     warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));
     let api_spec: v1::Spec = transcode(&spec);
     let apply = Apply {

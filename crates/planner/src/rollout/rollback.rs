@@ -25,7 +25,14 @@ pub(super) fn decide(
     let is_cancelled = all.operations.iter().any(|operation| {
         operation.id == rollout.operation && operation.state() == OperationState::Cancelling
     });
-    let failure = instance_failures(snapshot, stable, rollout)
+    let failed_replay = all
+        .schemas
+        .failed_replay
+        .clone()
+        .filter(|(version, _)| *version == rollout.to);
+    let failure = failed_replay
+        .map(|(_, mismatch)| mismatch)
+        .or(instance_failures(snapshot, stable, rollout))
         .or(gates.bad_traffic.clone())
         .or(gates.failed_task.clone());
     let Some(failure) = is_cancelled.then(|| "cancelled".to_owned()).or(failure) else {

@@ -21,4 +21,6 @@ pub struct Entities {
     pub request_retention: Option<Millis>,
     #[serde(deserialize_with = "memory")]
     pub max_backlog: Option<Size>,
+    #[serde(deserialize_with = "memory")]
+    pub quota: Option<Size>,
 }

@@ -75,3 +75,27 @@ fn only_an_external_application_needs_no_command() {
         assert_eq!(errors[0].field, field, "{text}");
     }
 }
+
+#[test]
+fn the_defaults_that_protect_members_wait_for_a_change() {
+    let written = |command: &str| {
+        transcode::<_, service_machine::Spec>(
+            &parse(&format!("name: a\ncommand: [{command}]\nentities:"), Yaml)
+                .unwrap()
+                .spec,
+        )
+    };
+    let applied = |command, current| {
+        let mut spec = written(command).with_defaults();
+        spec.protect_members(&written(command), current);
+        spec
+    };
+    let released = written("b").with_defaults();
+    assert_eq!(applied("b", Some(&released)), released);
+    let updated = applied("c", Some(&released));
+    assert!(updated.launch.stop_grace_ms > 30_000 && updated.launch.probe.is_some());
+    assert_eq!(
+        (applied("c", None), applied("c", Some(&updated))),
+        (updated.clone(), updated)
+    );
+}

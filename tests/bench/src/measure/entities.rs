@@ -78,7 +78,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
          asynchronous actors, which put each new value to etcd before they respond. A burst is {burst} delayed messages \
          that fall due together and each send one. Each step of a saga returns its argument. Temporal's development \
          server keeps its state in memory and runs the steps as activities, with 16 or 64 sagas at a time, whichever \
-         is faster. {sleepers} invocations sleep for a day. Failovers and moves use two members \
+         is faster. An approval has a step, a wait and a step; its caller starts it, signals it and awaits \
+         the result. {sleepers} invocations wait for a signal. Failovers and moves use two members \
          and 16 shards. A failover lasts from the signal until every shard has committed a call. SIGSTOP stands in for \
          a host that is cut off: its connections stay open and its lease expires. During a move each shard has one \
          caller, and the pause is the longest call. Command: `make bench ONLY=entities`."

@@ -82,3 +82,47 @@ async fn the_bank_loses_no_transfer_when_its_member_is_killed() -> Result<()> {
     assert_eq!(balance.await?, 10 * ACCOUNTS);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_ships_only_if_it_is_approved_in_time() -> Result<()> {
+    let (cluster, shop) = application().await?;
+    let mut first = start_member(&cluster, "example-order")?;
+    for (order, deadline) in [
+        ("approved", 3600),
+        ("declined", 3600),
+        ("cancelled", 3600),
+        ("forgotten", 1),
+    ] {
+        let purchase = json!({"item": "tea", "card": "valid", "deadline": deadline});
+        shop.with_request_id("r")
+            .send(&format!("order/{order}"), "place", purchase)
+            .await?;
+    }
+    shop.signal("order/declined", "", "approval", false).await?;
+    for order in ["order/approved", "order/cancelled"] {
+        let progress = until("it waits", TIMEOUT, || async {
+            Ok(shop.progress::<String>(order, "r").await?)
+        });
+        assert_eq!(progress.await?, "awaiting approval");
+    }
+    first.kill().await?;
+    shop.signal("order/approved", "r", "approval", true).await?;
+    shop.cancel("order/cancelled", "r").await?;
+    let _second = start_member(&cluster, "example-order")?;
+    for (order, expected) in [
+        ("approved", "shipped"),
+        ("declined", "undone: not approved"),
+        ("cancelled", "undone: the request was cancelled"),
+        ("forgotten", "undone: no signal arrived in time"),
+    ] {
+        assert_eq!(
+            shop.result::<String>(&format!("order/{order}"), "r").await?,
+            expected
+        );
+    }
+    let late = shop.signal("order/forgotten", "r", "approval", true).await;
+    assert_eq!(late.map_err(|error| error.kind), Err(ErrorKind::Invalid));
+    let stock = cluster.holdfast(0, &["entity", "get", "app", "stock/tea"])?;
+    assert!(stock.contains(r#"{"count":9}"#), "{stock}");
+    Ok(())
+}

@@ -379,6 +379,7 @@ impl Caller {
             ticket: self.ticket.clone(),
             timeout_ms: STALE_TIMEOUT.as_millis() as u32,
             is_new: false,
+            interrupted: false,
         };
         let response = EntityOwnerClient::new(channel).call(request).await;
         let v1::OwnerResponse { payload, error, .. } = response.map_err(to_error)?.into_inner();

@@ -5,7 +5,7 @@ use machine::record::encode;
 
 use super::*;
 
-fn call(target: &str) -> Step {
+pub(super) fn call(target: &str) -> Step {
     Step {
         target: target.into(),
         is_cancellable: true,
@@ -13,7 +13,7 @@ fn call(target: &str) -> Step {
     }
 }
 
-fn timed(length_ms: u64) -> Step {
+pub(super) fn timed(length_ms: u64) -> Step {
     Step {
         kind: StepKind::Sleep as i32,
         due_ms: length_ms,
@@ -22,7 +22,7 @@ fn timed(length_ms: u64) -> Step {
     }
 }
 
-fn success(payload: &'static str) -> Bytes {
+pub(super) fn success(payload: &'static str) -> Bytes {
     encode(&Outcome {
         payload: payload.into(),
         ..Outcome::default()
@@ -43,7 +43,7 @@ fn request(step: Option<StepRef>, response: Bytes) -> Response {
 
 impl App {
     /// Opens an invocation for a call, with its first step.
-    fn open(&mut self, name: &str, caller: Option<StepRef>, step: Step) -> UpdateResult {
+    pub(super) fn open(&mut self, name: &str, caller: Option<StepRef>, step: Step) -> UpdateResult {
         let start = InvocationStart {
             request: Some(request(caller, Bytes::new())),
             ..InvocationStart::default()
@@ -56,7 +56,7 @@ impl App {
         self.commit(name, |whole| whole.invocation = Some(Box::new(update)))
     }
 
-    fn position(&self, name: &str) -> Box<InvocationUpdate> {
+    pub(super) fn position(&self, name: &str) -> Box<InvocationUpdate> {
         let running = self.record(name).running.expect("an invocation");
         Box::new(InvocationUpdate {
             id: running.id,
@@ -66,13 +66,13 @@ impl App {
     }
 
     #[track_caller]
-    fn advance(&mut self, name: &str, change: impl FnOnce(&mut InvocationUpdate)) -> UpdateResult {
+    pub(super) fn advance(&mut self, name: &str, change: impl FnOnce(&mut InvocationUpdate)) -> UpdateResult {
         let mut update = self.position(name);
         change(&mut update);
         self.must(name, |whole| whole.invocation = Some(update))
     }
 
-    fn begin(&mut self, name: &str, step: Step) -> Option<Outcome> {
+    pub(super) fn begin(&mut self, name: &str, step: Step) -> Option<Outcome> {
         let result = self.advance(name, |update| {
             update.steps = vec![Step {
                 number: update.next_step,
@@ -86,7 +86,7 @@ impl App {
             .map(Outcome::read)
     }
 
-    fn link(&self, name: &str, number: u32) -> Option<StepRef> {
+    pub(super) fn link(&self, name: &str, number: u32) -> Option<StepRef> {
         Some(StepRef {
             entity: name.into(),
             invocation: self.position(name).id,
@@ -101,19 +101,20 @@ impl App {
         })
     }
 
-    fn fail(&mut self, name: &str, max_attempts: u32) {
+    pub(super) fn fail(&mut self, name: &str, max_attempts: u32) {
         let position = self.position(name);
         let failure = Failure {
             message: position.id,
             error: "broken".into(),
             max_attempts,
+            ..Failure::default()
         };
         self.must(name, |update| {
             (update.invocation, update.failure) = (Some(position), Some(failure))
         });
     }
 
-    fn results(&self, name: &str) -> Vec<Option<Bytes>> {
+    pub(super) fn results(&self, name: &str) -> Vec<Option<Bytes>> {
         let mut journals = self.query(EntityQueryKind::Get(name.into())).journals;
         journals
             .remove(0)
@@ -123,7 +124,7 @@ impl App {
             .collect()
     }
 
-    fn progress(&self, name: &str) -> (RequestState, Outcome) {
+    pub(super) fn progress(&self, name: &str) -> (RequestState, Outcome) {
         let result = self.query(EntityQueryKind::Result(RequestId {
             entity: name.into(),
             request_id: "r".into(),
@@ -131,7 +132,7 @@ impl App {
         (result.request_state(), result.outcome.unwrap())
     }
 
-    fn cancel_request(&mut self, name: &str) {
+    pub(super) fn cancel_request(&mut self, name: &str) {
         assert!(
             self.cancel(Cancel {
                 entity: name.into(),
@@ -395,4 +396,88 @@ fn a_sleep_is_cancelled_although_a_later_step_was_first() {
     app.advance("a/1", |update| update.awaited = vec![0, 2]);
     let ended: Vec<bool> = app.results("a/1").iter().map(Option::is_some).collect();
     assert_eq!(ended, [true, true, false]);
+}
+
+#[test]
+fn a_full_journal_fails_one_step_and_lets_the_handler_compensate() {
+    let mut app = App::new();
+    app.open("o/1", None, timed(0));
+    let large = Step {
+        kind: StepKind::Read as i32,
+        result: Some(vec![0; ENTITY_PAYLOAD_BYTES].into()),
+        ..call("s/1")
+    };
+    for _ in 0..ENTITY_JOURNAL_BYTES as usize / ENTITY_PAYLOAD_BYTES {
+        app.begin("o/1", large.clone());
+    }
+    let full = app.begin("o/1", call("s/1")).and_then(|outcome| outcome.error);
+    assert_eq!(full.map(|error| error.kind), Some(ErrorKind::Invalid as i32));
+    assert_eq!(app.begin("o/1", call("s/1")), None);
+}
+
+#[test]
+fn an_effect_whose_result_cannot_be_stored_is_not_forgotten() {
+    let mut app = App::new();
+    app.open(
+        "o/1",
+        None,
+        Step {
+            kind: StepKind::Run as i32,
+            ..Step::default()
+        },
+    );
+    let responses = vec![request(
+        app.link("o/1", 0),
+        encode(&Outcome::error(ErrorKind::Invalid, "too large")),
+    )];
+    app.must("o/1", |update| {
+        (update.version, update.responses) = (None, responses)
+    });
+    app.fail("o/1", 1);
+    assert_eq!(app.manage(ManageKind::RetryParked, "o/1", 0), None);
+    assert_eq!(app.results("o/1").len(), 1);
+}
+
+#[test]
+fn a_cancellation_that_no_step_can_take_says_so() {
+    let mut app = App::new();
+    app.open(
+        "o/1",
+        None,
+        Step {
+            is_cancellable: false,
+            ..call("s/1")
+        },
+    );
+    let cancel = Cancel {
+        entity: "o/1".into(),
+        request_id: "r".into(),
+        ..Cancel::default()
+    };
+    assert!(app.cancel(cancel.clone()).is_deferred);
+    assert_eq!(app.begin("o/1", timed(1000)), Some(Outcome::cancelled()));
+    assert!(!app.cancel(cancel).is_deferred);
+}
+
+#[test]
+fn successes_do_not_displace_failures_from_the_history() {
+    let mut app = App::new();
+    for number in 0..ENTITY_HISTORY + 2 {
+        let name = format!("o/{number}");
+        app.open(&name, None, timed(0));
+        let response = if number == 0 { failure() } else { success("") };
+        app.advance(&name, |update| update.response = Some(response));
+    }
+    let listed = app
+        .query(EntityQueryKind::List(List {
+            finished: true,
+            ..List::default()
+        }))
+        .finished;
+    assert_eq!(listed.len() as u64, ENTITY_HISTORY + 1);
+    let oldest = [&listed[listed.len() - 2], &listed[listed.len() - 1]];
+    assert_eq!(
+        oldest.map(|finished| (&*finished.entity, finished.error.is_some())),
+        [("o/2", false), ("o/0", true)]
+    );
 }

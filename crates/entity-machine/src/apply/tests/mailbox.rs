@@ -297,6 +297,7 @@ fn poison_message_is_retried_first_and_then_parked() {
         message,
         error: "é".repeat(ENTITY_ERROR_BYTES),
         max_attempts: 3,
+        ..Failure::default()
     });
     for delay_ms in [250, 1000] {
         assert_eq!(

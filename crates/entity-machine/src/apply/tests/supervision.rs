@@ -97,7 +97,7 @@ fn escalation_applies_the_ancestors_policy_to_the_whole_path() {
     let outdated = app.update("p/1");
     assert!(!fail(&mut app, "c/1").escalated);
     let stopped = ["root/1", "p/1", "c/1", "c/2"].map(|name| !app.record(name).stopped.is_empty());
-    assert_eq!(stopped, [false, true, true, false]);
+    assert_eq!(stopped, [false, true, true, true]);
     assert_eq!(notifications(&app, "root/1"), ["$failed p/1"]);
     assert_eq!(app.commit_all(vec![outdated])[0].status(), UpdateStatus::Conflict);
     app.must("w/1", |update| {
@@ -153,5 +153,63 @@ fn watcher_is_notified_once_unless_it_has_withdrawn() {
     assert_eq!(
         (notifications(&app, "w/1").len(), notifications(&app, "w/2").len()),
         (1, 0)
+    );
+}
+
+#[test]
+fn a_watcher_learns_of_a_recent_deletion_unless_it_revives_the_entity() {
+    let mut app = App::new();
+    app.must("c/1", |update| update.delete = true);
+    let watch = action(ActionKind::Watch, "c/1");
+    app.must("w/1", |update| update.actions = vec![watch.clone()]);
+    app.must("w/2", |update| {
+        update.actions = vec![watch, action(ActionKind::Send, "c/1")]
+    });
+    assert_eq!(["w/1", "w/2"].map(|name| notifications(&app, name).len()), [1, 0]);
+}
+
+#[test]
+fn descendants_stop_and_resume_with_their_parent() {
+    const CHILDREN: usize = 300;
+    let mut app = App::new();
+    spawn(&mut app, "root/1", "p/1", Strategy::Stop);
+    for number in 0..CHILDREN {
+        spawn(&mut app, "p/1", &format!("c/{number}"), Strategy::Stop);
+    }
+    spawn(&mut app, "c/1", "leaf/1", Strategy::Stop);
+    fail(&mut app, "c/0");
+    let mut stopped_after = |kind| {
+        app.must("root/1", |update| update.actions = vec![action(kind, "p/1")]);
+        app.wait(0);
+        let listed = app.query(EntityQueryKind::List(List::default())).entities;
+        listed
+            .iter()
+            .filter(|named| !named.record.stopped.is_empty())
+            .count()
+    };
+    assert_eq!(stopped_after(ActionKind::Stop), CHILDREN + 2);
+    assert_eq!(stopped_after(ActionKind::Resume), 1);
+}
+
+#[test]
+fn the_attempts_of_a_message_are_one_failure() {
+    let mut app = App::new();
+    spawn(&mut app, "p/1", "c/1", Strategy::Restart);
+    app.must("p/1", |update| {
+        update.actions = vec![action(ActionKind::Send, "c/1")]
+    });
+    let message = app.record("c/1").messages[0].id;
+    for _ in 0..5 {
+        app.must("c/1", |update| {
+            update.failure = Some(Failure {
+                message,
+                max_attempts: 5,
+                ..Failure::default()
+            })
+        });
+    }
+    assert_eq!(
+        (app.record("c/1").stopped, notifications(&app, "p/1").len()),
+        (String::new(), 1)
     );
 }

@@ -21,7 +21,7 @@ impl Actor {
         update.epoch = self.entity.epoch;
         update.version = Some(self.entity.version);
         if let Some((failure, (job, _))) = update.failure.as_mut().zip(jobs.last()) {
-            failure.max_attempts = self.max_attempts_of(job);
+            self.complete_failure(failure, job, info);
         }
         let is_announcement = !update.started.is_empty();
         let state = update.state.clone();
@@ -59,6 +59,19 @@ impl Actor {
             }
         }
         true
+    }
+
+    /// Adds what the controllers need to retry or park a job.
+    pub(super) fn complete_failure(&self, failure: &mut v1::HandlerFailure, job: &Job, info: &TypeInfo) {
+        let runtime = &self.runtime;
+        failure.max_attempts = self.max_attempts_of(job);
+        failure.blocks =
+            runtime.shared.has_signals() && runtime.handlers.blocks_when_parked(&info.name) == Some(true);
+        if let Job::Message(message) = job
+            && job.is_keyed()
+        {
+            failure.handler_id.clone_from(&message.handler_id);
+        }
     }
 
     fn after_failure(&self, failure: &v1::HandlerFailure, is_escalated: bool, info: &TypeInfo) {

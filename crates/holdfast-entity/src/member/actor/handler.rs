@@ -4,7 +4,8 @@ use super::Actor;
 use crate::member::Runtime;
 use crate::member::batch::{Batch, HandlerResult, Job};
 use crate::member::journal::{Interruption, Journal, Origin, Progress};
-use crate::{ACTIVATE, Effects, HandlerError, Invocation, TypeInfo, v1};
+use crate::replay::Replay;
+use crate::{ACTIVATE, Effects, Error, HandlerError, Invocation, TypeInfo, v1};
 use futures::FutureExt;
 use futures::future::maybe_done;
 use std::collections::VecDeque;
@@ -22,7 +23,7 @@ pub(super) enum Ran {
     Journaled(Box<Ending>),
     /// The batch before it was not committed.
     Discarded,
-    /// Only another member has its handler.
+    /// Only another member has its handler, or the patch in its journal.
     Deferred,
 }
 
@@ -54,6 +55,7 @@ fn start_of(job: &Job) -> v1::InvocationStart {
         Job::Call(call) => {
             start.call = Some(call.request.clone());
             start.request_digest = call.digest;
+            start.suspect = call.is_suspect;
         }
     }
     start
@@ -148,7 +150,17 @@ impl Actor {
             }));
         }
         let invocation = self.invocation_of(job, batch.state(&self.entity), &journal);
-        let handler_id = invocation.request_id.clone();
+        journal.identify(&invocation);
+        if matches!(job, Job::Call(call) if call.is_suspect) {
+            // As an invocation, it is parked if it keeps ending its members.
+            if !Box::pin(self.commit(take(batch), info)).await {
+                return Ran::Discarded;
+            }
+            journal.release(self.origin());
+            if let Err(result) = Box::pin(journal.open(start_of(job))).await {
+                return self.judge(job, &journal, None, Some(Interruption::Uncommitted(result)));
+            }
+        }
         let ran = {
             let mut handler = pin!(maybe_done(runtime.invoke(invocation, &journal)));
             let is_committed = batch.jobs.is_empty() || {
@@ -169,19 +181,25 @@ impl Actor {
                     () = journal.first_step() => journal.interrupt(),
                 }
             } else if batch.jobs.is_empty() {
-                journal.release(Origin {
-                    entity: self.name.to_string(),
-                    epoch: self.entity.epoch,
-                    version: self.entity.version,
-                    handler_id,
-                });
+                journal.release(self.origin());
                 interruption = drive(&journal, job, &mut handler).await;
             }
-            let result = handler.take_output().filter(|_| is_committed);
+            let mut result = handler.take_output().filter(|_| is_committed);
+            if let Some(Ok(effects)) = &mut result {
+                journal.name_messages(&mut effects.actions);
+            }
             self.judge(job, &journal, result, interruption)
         };
         journal.close();
         ran
+    }
+
+    fn origin(&self) -> Origin {
+        Origin {
+            entity: self.name.to_string(),
+            epoch: self.entity.epoch,
+            version: self.entity.version,
+        }
     }
 
     fn judge(
@@ -192,6 +210,13 @@ impl Actor {
         interruption: Option<Interruption>,
     ) -> Ran {
         let progress = journal.progress();
+        let has_ended = matches!(interruption, None | Some(Interruption::Diverged(_)));
+        let patch = progress
+            .as_ref()
+            .and_then(|progress| progress.expected_patch.as_ref());
+        if has_ended && patch.is_some_and(|patch| self.runtime.defers_patch(patch)) {
+            return Ran::Deferred;
+        }
         if let Some(interruption) = interruption {
             let update = progress.map(|progress| progress.update).unwrap_or_default();
             return Ran::Journaled(Box::new(Ending::Interrupted(interruption, update)));
@@ -235,17 +260,14 @@ impl Actor {
                         batch.update.failure = Some(v1::HandlerFailure {
                             message: progress.update.id,
                             error,
-                            max_attempts: 0,
+                            ..Default::default()
                         });
                         progress.update
                     }
                     (result, Some(expected)) => {
-                        let how = result
-                            .err()
-                            .map(|error| format!(" with the error {:?}", error.to_string()))
-                            .unwrap_or_default();
+                        let error = result.err().map(|error| Error::from(error).without_class());
                         v1::InvocationUpdate {
-                            park: format!("the handler has ended{how}, but {expected}"),
+                            park: Replay::early_end(error, expected),
                             ..progress.update
                         }
                     }
@@ -268,7 +290,7 @@ impl Actor {
                     .error
                     .floor_char_boundary(crate::limits::ENTITY_ERROR_BYTES),
             );
-            failure.max_attempts = self.max_attempts_of(&job);
+            self.complete_failure(failure, &job, info);
         }
         let is_committed = self.commit(batch, info).await;
         self.entity.is_usable = false;

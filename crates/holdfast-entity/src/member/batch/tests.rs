@@ -10,6 +10,7 @@ fn call(request_id: &str) -> Job {
     };
     Job::Call(Call {
         request,
+        is_suspect: false,
         is_new: true,
         digest: 0,
         reply: tokio::sync::oneshot::channel().0,

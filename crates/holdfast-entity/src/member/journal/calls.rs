@@ -2,9 +2,9 @@
 
 use super::{Begun, Journal};
 use crate::error::{Outcome, from_response, to_response};
-use crate::request::payload_digest;
 use crate::router::Attempts;
-use crate::v1::{self, EntityCallKind, JournalStepKind as Kind};
+use crate::steps::step_of;
+use crate::v1::{self, EntityCallKind};
 use crate::{Error, ErrorKind, Router};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -39,7 +39,7 @@ impl Journal {
     }
 
     async fn read(&self, router: &Router, call: v1::EntityCall, deadline: Instant) -> Outcome {
-        let mut step = step_of(Kind::JournalRead, &call);
+        let mut step = step_of(&call);
         if let Some(v1::JournalStep {
             number,
             result: Some(result),
@@ -60,13 +60,16 @@ impl Journal {
     }
 
     async fn write(&self, router: &Router, call: v1::EntityCall, deadline: Instant) -> Outcome {
-        let mut asked = step_of(Kind::JournalCall, &call);
+        let mut asked = step_of(&call);
         if self.is_durable {
-            asked.request_id = self.state.lock().request_id_for(&asked);
+            asked.request_id = self.keys().for_call(&asked);
+        }
+        if self.is_keyed {
+            asked.request_id = self.keys().derive(&asked.request_id);
         }
         let mut tries = 0;
         loop {
-            let mut begun = self.begin(self.next_try(&asked, tries)).await?;
+            let mut begun = self.begin(self.next_try(&asked, tries, None)).await?;
             let outcome = match begun.step.result.take() {
                 Some(result) => from_response(result),
                 None => self.deliver(router, &call, &begun, deadline).await?,
@@ -122,16 +125,5 @@ impl Journal {
             let _waiting = self.activity(self.is_durable.then_some(number));
             sleep(RESEND_DELAY).await;
         }
-    }
-}
-
-fn step_of(kind: Kind, call: &v1::EntityCall) -> v1::JournalStep {
-    v1::JournalStep {
-        kind: kind.into(),
-        target: call.entity.clone(),
-        method: call.method.clone(),
-        digest: payload_digest(&call.payload),
-        request_id: call.request_id.clone(),
-        ..Default::default()
     }
 }

@@ -1,13 +1,13 @@
 //! The side of a journal that its entity's task runs: it commits the queued steps, and decides when to drop the handler.
 
-use super::replay::{Replay, describe};
-use super::{Journal, REPLAY_TIMEOUT};
+use super::Journal;
 use crate::limits::{ENTITY_ACTIONS, ENTITY_JOURNAL_BYTES, ENTITY_JOURNAL_STEPS};
+use crate::replay::{REPLAY_TIMEOUT, Replay};
 use crate::request::commit_error;
 use crate::v1::{self, UpdateStatus};
 use crate::{Error, ErrorKind};
 use prost::Message;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -26,8 +26,6 @@ pub(in crate::member) struct Origin {
     pub entity: String,
     pub epoch: u64,
     pub version: u64,
-    /// The request ID that the handler sees.
-    pub handler_id: String,
 }
 
 /// Why a handler was dropped.
@@ -50,12 +48,14 @@ pub(in crate::member) struct Progress {
     pub has_open_calls: bool,
     /// Describes the first recorded step that the run has not asked for.
     pub expected: Option<String>,
+    /// Its name, if it is a patch.
+    pub expected_patch: Option<String>,
 }
 
 struct Queued {
     step: v1::JournalStep,
     is_new: bool,
-    /// `None` for a read.
+    /// `None` for a read or a patch.
     waiter: Option<oneshot::Sender<Committed>>,
 }
 
@@ -66,6 +66,13 @@ pub(super) struct State {
     pub has_seen_error: bool,
     pub renewed_at: Option<Instant>,
     pub replay: Replay,
+    /// Whether it has waited for a signal, or takes the new branch of a patch.
+    pub uses_signals: bool,
+    /// The number of its effects that are being performed or recorded.
+    pub executing: usize,
+    /// What the handler has published last in this run, and what is stored.
+    pub progress: Option<Vec<u8>>,
+    stored_progress: Vec<u8>,
     has_stepped: bool,
     is_interrupted: bool,
     origin: Option<Origin>,
@@ -86,8 +93,6 @@ pub(super) struct State {
     awaited: BTreeSet<u32>,
     /// When a step last began, ended or was replayed.
     active_at: Option<Instant>,
-    /// How often the handler has made each distinct call.
-    repetitions: BTreeMap<String, u32>,
 }
 
 impl State {
@@ -104,6 +109,7 @@ impl State {
             id: *id,
             next_step: invocation.next_step,
             replay: Replay::new(invocation),
+            stored_progress: invocation.progress.clone(),
             ..State::default()
         }
     }
@@ -121,16 +127,8 @@ impl State {
         }
     }
 
-    /// Returns a request ID for a call that is the same in each run, in whichever order concurrent calls are made.
-    pub(super) fn request_id_for(&mut self, call: &v1::JournalStep) -> String {
-        let origin = self
-            .origin
-            .as_ref()
-            .map(|origin| (&origin.entity, &origin.handler_id));
-        let text = format!("{origin:?}\n{}\n{}\n{}", call.target, call.method, call.digest);
-        let count = self.repetitions.entry(text.clone()).or_default();
-        *count += 1;
-        blake3::hash(format!("{text}\n{count}").as_bytes()).to_hex()[..32].to_owned()
+    pub(super) fn is_working(&self) -> bool {
+        self.working > 0
     }
 
     pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
@@ -178,6 +176,15 @@ impl State {
         }
     }
 
+    pub(super) fn add_marker(&mut self, mut step: v1::JournalStep) {
+        self.number(&mut step);
+        self.queue.push_back(Queued {
+            step,
+            is_new: true,
+            waiter: None,
+        });
+    }
+
     /// Queues a step for the next commit.
     pub(super) fn queue(
         &mut self,
@@ -198,11 +205,7 @@ impl State {
     }
 
     pub(super) fn diverge(&mut self, asked: &v1::JournalStep) {
-        let expected = self.replay.expected().unwrap_or_default();
-        let asked = describe(asked);
-        self.divergence.get_or_insert(format!(
-            "the handler has asked for {asked} that is not recorded, while {expected}"
-        ));
+        self.divergence.get_or_insert(self.replay.mismatch(asked));
     }
 
     /// Takes the steps for one commit, if any is waited for.
@@ -234,17 +237,25 @@ impl State {
             .filter(|_| is_idle)
             .map(|active_at| active_at + delay)
     }
-
-    fn update(&self) -> v1::InvocationUpdate {
-        v1::InvocationUpdate {
-            id: self.id,
-            next_step: self.next_step,
-            ..Default::default()
-        }
-    }
 }
 
 impl Journal {
+    /// Names the invocation, and has what else the handler has to tell the controllers.
+    fn update(&self, state: &State) -> v1::InvocationUpdate {
+        let is_news =
+            |progress: &&Vec<u8>| **progress != state.stored_progress && state.replay.remaining() == 0;
+        v1::InvocationUpdate {
+            id: state.id,
+            next_step: state.next_step,
+            progress: state.progress.as_ref().filter(is_news).cloned(),
+            blocks: self.has_signals
+                && self
+                    .blocks_when_parked
+                    .unwrap_or(self.is_durable && state.uses_signals),
+            ..Default::default()
+        }
+    }
+
     /// Lets reads pass the handler, and asks the entity's task to commit what the handler has read.
     pub(super) fn announce_step(&self) {
         let is_first = !std::mem::replace(&mut self.state.lock().has_stepped, true);
@@ -294,11 +305,12 @@ impl Journal {
     pub(in crate::member) fn progress(&self) -> Option<Progress> {
         let state = self.state.lock();
         (state.id != 0).then(|| Progress {
-            update: state.update(),
+            update: self.update(&state),
             must_finish: self.is_retried && state.replay.has_effects(),
             has_effects: state.replay.has_effects(),
             has_open_calls: state.replay.has_open_calls(),
             expected: state.replay.expected(),
+            expected_patch: state.replay.expected_patch(),
         })
     }
 
@@ -315,6 +327,9 @@ impl Journal {
             let steps = self.state.lock().take_steps();
             if !steps.is_empty() {
                 if let Err(result) = self.commit(steps, &start).await {
+                    // Dropping the handler would cut short the effects of its other branches, which would then be repeated.
+                    let recorded = self.wait_until(|state| state.executing == 0);
+                    self.closed.run_until_cancelled(recorded).await;
                     return Some(Interruption::Uncommitted(result));
                 }
                 continue;
@@ -345,12 +360,18 @@ impl Journal {
         None
     }
 
+    /// Opens the invocation without a step.
+    pub(in crate::member) async fn open(&self, start: v1::InvocationStart) -> Result<(), v1::UpdateResult> {
+        self.commit(Vec::new(), || start.clone()).await
+    }
+
     /// Whether the invocation is known to be gone. A deposed owner does not know, and finishes its step.
     async fn is_removed(&self) -> bool {
         let request = |origin: &Origin| v1::LoadEntity {
             entity: origin.entity.clone(),
             version: origin.version,
             journals: true,
+            signals: true,
             ..Default::default()
         };
         let id = self.state.lock().id;
@@ -376,8 +397,9 @@ impl Journal {
                 .as_ref()
                 .expect("no step is queued before the release");
             let start = (state.id == 0).then(|| v1::InvocationStart {
-                handler_id: origin.handler_id.clone(),
+                handler_id: self.keys().request_id().to_owned(),
                 durable: self.is_durable,
+                keyed: self.is_keyed,
                 ..start()
             });
             v1::EntityUpdate {
@@ -387,15 +409,24 @@ impl Journal {
                 invocation: Some(v1::InvocationUpdate {
                     start,
                     steps: taken.iter().map(|queued| queued.step.clone()).collect(),
-                    ..state.update()
+                    ..self.update(&state)
                 }),
                 ..Default::default()
             }
         };
+        let progress = update
+            .invocation
+            .as_ref()
+            .and_then(|update| update.progress.clone());
         let result = self.runtime.shared.store.try_commit(update).await;
         let mut state = self.state.lock();
         match result.status() {
-            UpdateStatus::UpdateCommitted => state.id = result.invocation,
+            UpdateStatus::UpdateCommitted => {
+                state.id = result.invocation;
+                if let Some(progress) = progress {
+                    state.stored_progress = progress;
+                }
+            }
             UpdateStatus::UpdateInvalid => {
                 let error = commit_error(&result);
                 state.failure = Some(error.clone());

@@ -1,4 +1,4 @@
-//! `holdfast entity call` and `result`.
+//! `holdfast entity call`, `signal` and `result`.
 
 use super::{SERVICE_HINT, Target, payload};
 use crate::args::duration;
@@ -24,7 +24,7 @@ Examples:
   holdfast entity result shop order/7 place-7
   holdfast entity result shop order/7 place-7 --wait
 
-It fails with the request's error, and also if the request has not ended. JSON has its `state` in either case.")]
+It fails with the request's error, and also if the request has not ended. JSON has its `state` and its `progress` in either case.")]
 pub struct ResultArgs {
     #[command(flatten)]
     target: Target,
@@ -72,6 +72,30 @@ pub struct Args {
     request_id: Option<String>,
 }
 
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast entity signal shop order/7 approval true
+  holdfast entity signal shop order/7 approval true --request-id place-7 --signal-id approve-7   safe to retry
+
+It succeeds once the signal is stored, and fails if the request has ended. A signal that arrives early is kept.")]
+pub struct SignalArgs {
+    #[command(flatten)]
+    target: Target,
+    /// The name that the handler waits for
+    #[arg(value_parser = method_name)]
+    name: String,
+    /// The value, up to 256 KiB, which the SDKs read as JSON; `-` reads it from standard input [default: null]
+    #[arg(allow_negative_numbers = true)]
+    payload: Option<String>,
+    /// The request ID of the call or the message that gets the signal [default: the entity's current or next one]
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    request_id: Option<String>,
+    /// Signals with the same ID take effect once, for `entities.request_retention` [default: random]
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    signal_id: Option<String>,
+}
+
 impl Args {
     fn kind(&self) -> EntityCallKind {
         match self {
@@ -86,24 +110,19 @@ impl Args {
 /// Runs the command.
 pub async fn run(session: &Session, args: Args) -> Result {
     let Target { service, entity } = &args.target;
-    let request_id = args.request_id.clone().unwrap_or_else(|| {
-        let random = env::Env::production().rng;
-        format!("{:016x}{:016x}", random.next_u64(), random.next_u64())
-    });
+    let request_id = args.request_id.clone().unwrap_or_else(random_id);
     let call = v1::EntityCall {
         entity: entity.clone(),
         method: args.method.clone(),
-        payload: match args.payload.as_deref() {
-            Some("-") => from_input()?,
-            text => text.unwrap_or_default().into(),
-        },
+        payload: read_payload(args.payload.as_deref())?,
         kind: args.kind().into(),
         request_id: request_id.clone(),
         delay_ms: u64::try_from(args.delay.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
         ..Default::default()
     };
     let response = session.call(session.cluster.call_entity(service, call)).await;
-    let response = response.map_err(|error| failure(error, &args.target, &request_id))?;
+    let response =
+        response.map_err(|error| failure(error, &args.target, &format!("--request-id {request_id}")))?;
     let mut shown = json!({"entity": entity, "request_id": request_id});
     if args.send {
         shown["done"] = "sent".into();
@@ -111,6 +130,32 @@ pub async fn run(session: &Session, args: Args) -> Result {
     }
     payload::set(&mut shown, "response", &response);
     payload::show(&session.output, &shown, |_| payload::text(&response))
+}
+
+/// `holdfast entity signal`.
+pub async fn signal(session: &Session, args: SignalArgs) -> Result {
+    let Target { service, entity } = &args.target;
+    let signal_id = args.signal_id.unwrap_or_else(random_id);
+    let call = v1::EntityCall {
+        entity: entity.clone(),
+        method: args.name.clone(),
+        payload: read_payload(args.payload.as_deref())?,
+        kind: EntityCallKind::CallSignal.into(),
+        request_id: signal_id.clone(),
+        signaled_request_id: args.request_id.unwrap_or_default(),
+        ..Default::default()
+    };
+    let stored = session.call(session.cluster.call_entity(service, call)).await;
+    stored.map_err(|error| failure(error, &args.target, &format!("--signal-id {signal_id}")))?;
+    let shown = json!({"entity": entity, "signal_id": signal_id, "done": "signaled"});
+    session
+        .output
+        .done(&shown, format!("signal {} sent to {entity}", args.name))
+}
+
+fn random_id() -> String {
+    let random = env::Env::production().rng;
+    format!("{:016x}{:016x}", random.next_u64(), random.next_u64())
 }
 
 /// `holdfast entity result`.
@@ -133,6 +178,7 @@ pub async fn result(session: &Session, args: ResultArgs) -> Result {
         }
     };
     let mut shown = json!({"entity": entity, "request_id": request_id, "state": json(&result)["state"]});
+    payload::set(&mut shown, "progress", &result.progress);
     let Some(error) = &result.error else {
         payload::set(&mut shown, "response", &result.payload);
         return payload::show(&session.output, &shown, |_| payload::text(&result.payload));
@@ -141,7 +187,10 @@ pub async fn result(session: &Session, args: ResultArgs) -> Result {
         shown["error"] = json(error);
         payload::show(&session.output, &shown, |_| String::new())?;
     }
-    let message = format!("{entity}: {}", one_line(&error.message));
+    let mut message = format!("{entity}: {}", one_line(&error.message));
+    if !result.progress.is_empty() {
+        message += &format!("; its progress is {}", payload::text(&result.progress));
+    }
     Err(match result.state() {
         RequestDone => Failure::failed(message),
         RequestParked => Failure::failed(message).with_hint(format!(
@@ -151,7 +200,10 @@ pub async fn result(session: &Session, args: ResultArgs) -> Result {
     })
 }
 
-fn from_input() -> Result<Vec<u8>> {
+fn read_payload(argument: Option<&str>) -> Result<Vec<u8>> {
+    if argument != Some("-") {
+        return Ok(argument.unwrap_or_default().into());
+    }
     let mut bytes = Vec::new();
     let mut input = std::io::stdin().take(ENTITY_PAYLOAD_BYTES as u64 + 1);
     let read = input.read_to_end(&mut bytes);
@@ -163,11 +215,12 @@ fn from_input() -> Result<Vec<u8>> {
     }
 }
 
-fn failure(error: holdfast_client::Error, target: &Target, request_id: &str) -> Failure {
+/// `same_id` is the option that makes a retry safe.
+fn failure(error: holdfast_client::Error, target: &Target, same_id: &str) -> Failure {
     use EntityErrorKind::*;
     let Target { service, entity } = target;
     let retry = format!(
-        "the call may have taken effect; check `holdfast entity shards {service}`, and retry with --request-id {request_id}"
+        "the call may have taken effect; check `holdfast entity shards {service}`, and retry with {same_id}"
     );
     let kind = match (error.entity_kind(), error.kind) {
         (Some(kind), _) => kind,
@@ -178,8 +231,7 @@ fn failure(error: holdfast_client::Error, target: &Target, request_id: &str) -> 
     let hint = match kind {
         ErrorUnavailable | ErrorNotOwner => return Failure::unavailable(message).with_hint(retry),
         ErrorExhausted => {
-            return Failure::unavailable(message)
-                .with_hint(format!("retry later with --request-id {request_id}"));
+            return Failure::unavailable(message).with_hint(format!("retry later with {same_id}"));
         }
         ErrorDenied => return Failure::from(error),
         ErrorRejected | ErrorCycle => "nothing was changed".to_owned(),

@@ -69,7 +69,10 @@ pub fn summary(output: &Output, application: &v1::Application) -> String {
     };
     let row = vec![
         cell(application.entities),
-        cell(size(application.stored_bytes)),
+        cell(match application.quota_bytes {
+            0 => size(application.stored_bytes),
+            quota => format!("{} of {}", size(application.stored_bytes), size(quota)),
+        }),
         cell(application.messages),
         parked_count(application.parked),
         cell(live().count()),

@@ -17,7 +17,7 @@ const PAGE_ENTITIES: u32 = 1000;
 pub struct Page {
     /// Maximum number of entities
     #[arg(long, default_value_t = PAGE_ENTITIES, value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
+    pub limit: u32,
     /// Start after this name
     #[arg(long, value_name = "TYPE/ID")]
     after: Option<String>,
@@ -34,6 +34,11 @@ pub enum Selection {
 }
 
 impl Page {
+    pub const ALL: Page = Page {
+        limit: u32::MAX,
+        after: None,
+    };
+
     /// Fetches the selected entities with `prefix`.
     pub async fn fetch(
         &self,
@@ -42,9 +47,22 @@ impl Page {
         prefix: String,
         selection: Selection,
     ) -> Result<v1::ListEntitiesResponse> {
+        self.fetch_where(session, service, prefix, selection, |_| true)
+            .await
+    }
+
+    /// Like [`Page::fetch`], for those among them that meet a condition.
+    pub async fn fetch_where(
+        &self,
+        session: &Session,
+        service: &ServiceName,
+        prefix: String,
+        selection: Selection,
+        is_wanted: impl Fn(&v1::EntityInfo) -> bool,
+    ) -> Result<v1::ListEntitiesResponse> {
         let mut all = v1::ListEntitiesResponse {
-            entities: Vec::new(),
             next: self.after.clone().unwrap_or_default(),
+            ..Default::default()
         };
         loop {
             let request = v1::ListEntitiesRequest {
@@ -55,10 +73,11 @@ impl Page {
                 limit: PAGE_ENTITIES.min(self.limit - all.entities.len() as u32),
                 parked: selection == Selection::Parked,
                 running: selection == Selection::Running,
+                finished: false,
             };
             let page = session.call(session.cluster.list_entities(request)).await;
             let page = page.map_err(|error| missing(error, SERVICE_HINT))?;
-            all.entities.extend(page.entities);
+            all.entities.extend(page.entities.into_iter().filter(&is_wanted));
             all.next = page.next;
             if all.next.is_empty() || all.entities.len() >= self.limit as usize {
                 return Ok(all);
@@ -119,6 +138,9 @@ pub fn message_summary_json(message: &v1::EntityMessage) -> Value {
     if let Some(fields) = value.as_object_mut() {
         fields.remove("payload");
     }
+    if let Some(invocation) = &message.invocation {
+        payload::set(&mut value["invocation"], "progress", &invocation.progress);
+    }
     value
 }
 
@@ -127,6 +149,7 @@ pub fn message_json(message: &v1::EntityMessage) -> Value {
     let mut value = json(message);
     if let Some(invocation) = &message.invocation {
         value["invocation"]["journal"] = invocation.journal.iter().map(invocations::step_json).collect();
+        payload::set(&mut value["invocation"], "progress", &invocation.progress);
     }
     payload::set(&mut value, "payload", &message.payload);
     value
@@ -232,6 +255,9 @@ fn status(info: &v1::EntityInfo) -> Text {
     match (info.stopped.is_empty(), info.suspended_ms) {
         (false, _) => Text::styled("stopped", Severity::Bad),
         (true, 0) if info.running.is_some() => cell("busy"),
+        (true, 0) if info.parked.iter().any(|message| message.blocks) => {
+            Text::styled("blocked", Severity::Bad)
+        }
         (true, 0) => cell("ready"),
         (true, left_ms) => Text::styled(format!("restarts in {}", time(left_ms)), Severity::Warn),
     }

@@ -9,13 +9,19 @@ use node::{Core, MetricsPage};
 struct Application {
     name: String,
     usage: Usage,
+    quota_bytes: u64,
     delays: Delays,
 }
 
 /// The name, the help text and the value of a gauge.
 type Gauge = (&'static str, &'static str, fn(&Application) -> f64);
 
-const GAUGES: [Gauge; 5] = [
+const GAUGES: [Gauge; 6] = [
+    (
+        "holdfast_entity_quota_ratio",
+        "Size of the application's records, relative to its quota",
+        |application| application.usage.bytes as f64 / application.quota_bytes as f64,
+    ),
     (
         "holdfast_entity_pending_messages",
         "Pending messages and timers of the application",
@@ -71,8 +77,10 @@ impl Application {
             namespace: found.id,
         };
         let view = core.local_view(found.partition)?;
+        let usage = read::usage(&*view, space).ok()?;
         Some(Application {
-            usage: read::usage(&*view, space).ok()?,
+            quota_bytes: read::quota_bytes(&*view, space, &usage).ok()?,
+            usage,
             delays: read::delays(&*view, space).ok()?,
             name: found.name.to_string(),
         })

@@ -1,4 +1,4 @@
-//! Sagas against Temporal's development server, a burst of messages to one receiver, and the memory of sleeping
+//! Sagas and approvals against Temporal's development server, a burst of messages to one receiver, and the memory of waiting
 //! invocations. `python/workflows.py` has the member and the callers.
 
 use tokio::process::Command;
@@ -17,7 +17,7 @@ pub const BURST: u64 = 4000;
 /// The numbers of concurrent sagas that Temporal is tried with. Its best counts, because too many overload it.
 const TEMPORAL_CALLERS: [u64; 2] = [16, 64];
 
-/// The number of invocations that sleep in the end.
+/// The number of invocations that wait in the end.
 pub fn sleepers(options: &Options) -> u64 {
     options.entities / 10
 }
@@ -65,23 +65,12 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     let many = measure("many-receivers").await?;
     let one = measure("one-receiver").await?;
     let sagas = measure("sagas").await?;
+    let approvals = measure("approvals").await?;
     drop(member);
     drop(application);
 
-    let mut temporal = vec![0.0];
-    for callers in TEMPORAL_CALLERS {
-        progress(format!("entities: {callers} concurrent sagas in Temporal"));
-        let rates = numbers(script(
-            &mut isolated(&options.python),
-            options,
-            "temporal",
-            callers,
-        ))
-        .await?;
-        if median(rates.clone()) > median(temporal.clone()) {
-            temporal = rates;
-        }
-    }
+    let temporal = best_of_temporal(options, "temporal").await?;
+    let temporal_approvals = best_of_temporal(options, "temporal-approvals").await?;
     let megabytes = |bytes: u64| bytes as f64 / 1e6;
     Ok(vec![
         medians(
@@ -105,8 +94,22 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
             median(sagas) / median(temporal),
             Target::AtLeast(10.0),
         ),
+        medians("approval workflows, Python", "/s", &approvals, &[], Target::None),
+        medians(
+            "approval workflows in Temporal",
+            "/s",
+            &temporal_approvals,
+            &[],
+            Target::None,
+        ),
         row(
-            "memory of a member with a tenth of the sleeping invocations",
+            "approvals, relative to Temporal",
+            "x",
+            median(approvals) / median(temporal_approvals),
+            Target::AtLeast(20.0),
+        ),
+        row(
+            "memory of a member with a tenth of the waiting invocations",
             "MB",
             megabytes(few_bytes),
             Target::None,
@@ -117,7 +120,25 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
             megabytes(all_bytes),
             Target::None,
         ),
+        row(
+            "memory with all waiting invocations, relative to a tenth",
+            "x",
+            all_bytes as f64 / few_bytes as f64,
+            Target::AtMost(1.1),
+        ),
     ])
+}
+
+async fn best_of_temporal(options: &Options, what: &str) -> anyhow::Result<Vec<f64>> {
+    let mut best = vec![0.0];
+    for callers in TEMPORAL_CALLERS {
+        progress(format!("entities: {what} with {callers} callers"));
+        let rates = numbers(script(&mut isolated(&options.python), options, what, callers)).await?;
+        if median(rates.clone()) > median(best.clone()) {
+            best = rates;
+        }
+    }
+    Ok(best)
 }
 
 /// Returns the anonymous memory of a Python member and its bridge.

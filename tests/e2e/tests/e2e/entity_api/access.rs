@@ -40,6 +40,7 @@ async fn check_tickets(admin: &Client, service: &ServiceName, other: &ServiceNam
             ticket,
             timeout_ms: TIMEOUT.as_millis() as u32,
             is_new: false,
+            interrupted: false,
         };
         let response = EntityOwnerClient::new(channel.clone()).call(request).await?;
         assert_eq!(response.into_inner().error.map(|error| error.kind()), expected);

@@ -7,6 +7,10 @@
 use crate::v1::{self, JournalStepKind as Kind};
 use crate::{Error, ErrorKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// How long a rerun may take to ask for its next recorded step, while a concurrent one that is new waits.
+pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Turn = (u32, usize);
 /// The turn of a result that no recorded step follows.
@@ -14,7 +18,7 @@ const LAST_TURN: Turn = (u32::MAX, 0);
 
 /// The recorded steps of an invocation.
 #[derive(Default)]
-pub(super) struct Replay {
+pub(crate) struct Replay {
     /// Those that the run has not asked for, by kind, target and method.
     unclaimed: BTreeMap<(i32, String, String), VecDeque<v1::JournalStep>>,
     /// A description of those among them that it must ask for, by number.
@@ -27,24 +31,56 @@ pub(super) struct Replay {
     effective: BTreeSet<u32>,
     /// The calls whose outcome is unknown.
     open_calls: BTreeSet<u32>,
+    /// The patches that the run has asked for, and whether it takes their new branches.
+    patches: BTreeMap<String, bool>,
 }
 
-pub(super) fn describe(step: &v1::JournalStep) -> String {
+fn describe(step: &v1::JournalStep) -> String {
     match step.kind() {
         Kind::JournalCall => format!("a call of {} {}", step.target, step.method),
         Kind::JournalRead => format!("a read of {} {}", step.target, step.method),
         Kind::JournalRun => format!("the step {:?}", step.method),
         Kind::JournalSleep => "a sleep".to_owned(),
         Kind::JournalBackoff => format!("a retry of {:?}", step.method),
+        Kind::JournalWait => format!("a wait for {:?}", step.method),
+        Kind::JournalPatch | Kind::JournalDeprecatedPatch => format!("the patch {:?}", step.method),
     }
 }
 
 fn key(step: &v1::JournalStep) -> (i32, String, String) {
-    (step.kind, step.target.clone(), step.method.clone())
+    let kind = match step.kind() {
+        Kind::JournalDeprecatedPatch => Kind::JournalPatch.into(),
+        _ => step.kind,
+    };
+    (kind, step.target.clone(), step.method.clone())
+}
+
+/// Returns the step that marks a patch.
+pub(crate) fn marker(name: &str, is_deprecated: bool) -> v1::JournalStep {
+    let kind = if is_deprecated {
+        Kind::JournalDeprecatedPatch
+    } else {
+        Kind::JournalPatch
+    };
+    v1::JournalStep {
+        kind: kind.into(),
+        method: name.to_owned(),
+        result: Some(v1::OwnerResponse::default()),
+        ..Default::default()
+    }
+}
+
+/// Which branch of a patch a run takes.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Branch {
+    Old,
+    New,
+    /// The new one, for which the journal needs a marker.
+    Unmarked,
 }
 
 impl Replay {
-    pub(super) fn new(invocation: &v1::InvocationInfo) -> Replay {
+    pub(crate) fn new(invocation: &v1::InvocationInfo) -> Replay {
         let mut replay = Replay::default();
         for step in &invocation.journal {
             replay.note_step(step);
@@ -52,7 +88,7 @@ impl Replay {
                 replay.turns.entry(*earlier).or_insert((step.number, position));
             }
             let is_optional = invocation.optional_from.is_some_and(|first| step.number >= first);
-            if step.kind() != Kind::JournalRead && !is_optional {
+            if !matches!(step.kind(), Kind::JournalRead | Kind::JournalDeprecatedPatch) && !is_optional {
                 replay.required.insert(step.number, describe(step));
             }
             replay
@@ -65,14 +101,14 @@ impl Replay {
     }
 
     /// Whether a recorded step needs nothing more.
-    pub(super) fn has_ended(step: &v1::JournalStep) -> bool {
+    pub(crate) fn has_ended(step: &v1::JournalStep) -> bool {
         step.result.is_some()
             || (matches!(step.kind(), Kind::JournalSleep | Kind::JournalBackoff) && step.delay_ms == 0)
     }
 
     /// Takes the first recorded step that does the same as `asked`. The length of a sleep may differ. So may the argument of a
     /// call from a handler that is not durable, if it has the same position among that handler's calls, and that of its `run`.
-    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
+    pub(crate) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
         if self.unclaimed.is_empty() {
             return None;
         }
@@ -81,7 +117,9 @@ impl Replay {
             Kind::JournalCall | Kind::JournalRead => !is_durable && step.request_id == asked.request_id,
             Kind::JournalSleep => true,
             Kind::JournalRun => !is_durable,
-            Kind::JournalBackoff => false,
+            Kind::JournalBackoff | Kind::JournalWait | Kind::JournalPatch | Kind::JournalDeprecatedPatch => {
+                false
+            }
         };
         let position = candidates.iter().position(|step| step.digest == asked.digest);
         let step = candidates.remove(position.or_else(|| candidates.iter().position(is_similar))?)?;
@@ -90,8 +128,66 @@ impl Replay {
         Some(step)
     }
 
+    /// Decides a patch for the whole run. A journal that has got past this point without a marker was written by the old branch.
+    pub(crate) fn branch(&mut self, patch: &str) -> Branch {
+        let branch = match self.patches.get(patch).copied() {
+            Some(true) => Branch::New,
+            Some(false) => Branch::Old,
+            None if self.claim(&marker(patch, false), true).is_some() => Branch::New,
+            None if self.remaining() > 0 => Branch::Old,
+            None => Branch::Unmarked,
+        };
+        self.patches.insert(patch.to_owned(), branch != Branch::Old);
+        branch
+    }
+
+    /// The markers that the run has not asked for.
+    fn markers(&self) -> impl Iterator<Item = &v1::JournalStep> {
+        let steps = self
+            .unclaimed
+            .iter()
+            .filter(|((kind, ..), _)| *kind == i32::from(Kind::JournalPatch));
+        steps.flat_map(|(_, steps)| steps)
+    }
+
+    /// See [`crate::steps::Steps::marked_patches`].
+    pub(crate) fn marked_patches(&self) -> Option<Vec<String>> {
+        (self.remaining() > 0).then(|| self.markers().map(|step| step.method.clone()).collect())
+    }
+
+    /// The patch that the run would have to ask for next, which suggests that newer code has written the journal.
+    pub(crate) fn expected_patch(&self) -> Option<String> {
+        let (first, _) = self.required.first_key_value()?;
+        Some(self.markers().find(|step| step.number == *first)?.method.clone())
+    }
+
+    /// Describes a run that has asked for a step that is not recorded, instead of those that are.
+    pub(crate) fn mismatch(&self, asked: &v1::JournalStep) -> String {
+        let mut namesakes = self.unclaimed.get(&key(asked)).into_iter().flatten();
+        match namesakes.find(|step| self.required.contains_key(&step.number)) {
+            Some(step) => format!(
+                "the arguments of {} have changed since it was recorded as step {}",
+                describe(asked),
+                step.number
+            ),
+            None => {
+                let expected = self.expected().unwrap_or_default();
+                format!(
+                    "the handler has asked for {} that is not recorded, while {expected}",
+                    describe(asked)
+                )
+            }
+        }
+    }
+
+    /// Describes a run that has ended before it has asked for the `expected` step.
+    pub(crate) fn early_end(error: Option<impl ToString>, expected: &str) -> String {
+        let how = error.map(|error| format!(" with the error {:?}", error.to_string()));
+        format!("the handler has ended{}, but {expected}", how.unwrap_or_default())
+    }
+
     /// Whether the handler may get the result of this step now.
-    pub(super) fn is_turn_of(&self, number: u32) -> bool {
+    pub(crate) fn is_turn_of(&self, number: u32) -> bool {
         let turn = self.turns.get(&number).unwrap_or(&LAST_TURN);
         let first_required = self.required.first_key_value().map(|(number, _)| *number);
         first_required.is_none_or(|first| first >= turn.0)
@@ -99,7 +195,7 @@ impl Replay {
     }
 
     /// Notes that the handler gets a result, and stops waiting for those before it. Returns whether a recorded step follows it.
-    pub(super) fn take_turn(&mut self, number: u32) -> bool {
+    pub(crate) fn take_turn(&mut self, number: u32) -> bool {
         let turn = self.turns.get(&number).unwrap_or(&LAST_TURN);
         while self.held.first().is_some_and(|first| first <= turn) {
             self.held.pop_first();
@@ -108,40 +204,46 @@ impl Replay {
     }
 
     /// The number of steps that the run must still ask for.
-    pub(super) fn remaining(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.required.len()
     }
 
     /// Describes the first of them.
-    pub(super) fn expected(&self) -> Option<String> {
+    pub(crate) fn expected(&self) -> Option<String> {
         let (number, step) = self.required.first_key_value()?;
         Some(format!("step {number} of its journal is {step}"))
     }
 
-    pub(super) fn note_step(&mut self, step: &v1::JournalStep) {
-        if matches!(step.kind(), Kind::JournalRead | Kind::JournalBackoff) {
+    pub(crate) fn note_step(&mut self, step: &v1::JournalStep) {
+        if matches!(
+            step.kind(),
+            Kind::JournalRead | Kind::JournalBackoff | Kind::JournalPatch | Kind::JournalDeprecatedPatch
+        ) {
             return;
         }
         self.effective.insert(step.number);
         match &step.result {
-            Some(result) => self.note_result(step.number, result.error.clone().map(Error::from).as_ref()),
+            Some(result) => self.note_result(step, result.error.clone().map(Error::from).as_ref()),
             None if step.kind() == Kind::JournalCall => drop(self.open_calls.insert(step.number)),
             None => {}
         }
     }
 
-    pub(super) fn note_result(&mut self, number: u32, error: Option<&Error>) {
-        self.open_calls.remove(&number);
-        if error.is_some_and(|error| error.kind != ErrorKind::Rejected) {
-            self.effective.remove(&number);
+    pub(crate) fn note_result(&mut self, step: &v1::JournalStep, error: Option<&Error>) {
+        self.open_calls.remove(&step.number);
+        // A `run` is invalid if it has succeeded with a result that cannot be stored.
+        let is_unstorable =
+            |error: &Error| error.kind == ErrorKind::Invalid && step.kind() == Kind::JournalRun;
+        if error.is_some_and(|error| error.kind != ErrorKind::Rejected && !is_unstorable(error)) {
+            self.effective.remove(&step.number);
         }
     }
 
-    pub(super) fn has_effects(&self) -> bool {
+    pub(crate) fn has_effects(&self) -> bool {
         !self.effective.is_empty()
     }
 
-    pub(super) fn has_open_calls(&self) -> bool {
+    pub(crate) fn has_open_calls(&self) -> bool {
         !self.open_calls.is_empty()
     }
 }
@@ -180,6 +282,28 @@ mod tests {
             replay.expected().unwrap(),
             "step 2 of its journal is a call of a/2 "
         );
+    }
+
+    #[test]
+    fn a_patch_is_old_only_before_recorded_steps_and_stays_so() {
+        let patch = |number, name| v1::JournalStep {
+            number,
+            ..marker(name, false)
+        };
+        let mut replay = Replay::new(&v1::InvocationInfo {
+            journal: vec![patch(0, "marked"), call(1, "a/1", 1, "")],
+            ..Default::default()
+        });
+        assert_eq!(replay.expected_patch().as_deref(), Some("marked"));
+        assert!(replay.branch("marked") == Branch::New && replay.branch("early") == Branch::Old);
+        assert!(
+            replay
+                .mismatch(&call(0, "a/1", 2, ""))
+                .starts_with("the arguments of a call")
+        );
+        replay.claim(&call(0, "a/1", 1, ""), true);
+        assert!(replay.branch("early") == Branch::Old);
+        assert!(replay.branch("late") == Branch::Unmarked && replay.branch("late") == Branch::New);
     }
 
     #[test]

@@ -1,0 +1,188 @@
+//! The program at the other end of the bridge, as the handlers of an application.
+
+use super::pulse::Pulse;
+use super::wire::{self, Output};
+use crate::client::decode;
+use crate::error::Outcome;
+use crate::steps::Steps;
+use crate::{Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, TypeInfo};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::{mpsc, oneshot};
+
+/// The process at the other end, with the handlers that it is running.
+pub(super) struct Program {
+    pub output: mpsc::Sender<Vec<u8>>,
+    running: Mutex<BTreeMap<u64, Running>>,
+    /// The `run` steps whose functions it is executing, by the ID of their requests.
+    pub executing: Mutex<BTreeMap<u64, oneshot::Sender<Outcome>>>,
+    last_id: AtomicU64,
+}
+
+/// What a handler's steps need.
+pub(super) struct Origin {
+    pub steps: Steps,
+    pub invocation: Invocation,
+    /// Whether the program has yet to learn that the handler has asked for all recorded steps.
+    is_replaying: AtomicBool,
+}
+
+struct Running {
+    origin: Arc<Origin>,
+    done: oneshot::Sender<Result<Effects, HandlerError>>,
+}
+
+fn decode_done(line: &[u8]) -> Result<Effects, HandlerError> {
+    decode::<wire::Done>("the handler's effects", line).map_or_else(
+        |error| Err(HandlerError::Failed(error.message)),
+        wire::Done::into_result,
+    )
+}
+
+impl Program {
+    pub(super) fn new(output: mpsc::Sender<Vec<u8>>) -> Program {
+        Program {
+            output,
+            running: Mutex::default(),
+            executing: Mutex::default(),
+            last_id: AtomicU64::new(0),
+        }
+    }
+
+    /// Tells the program, before the result of a step, if the invocation `id` has reached the end of its journal.
+    pub(super) async fn announce_live(&self, id: u64, origin: &Origin) {
+        if origin.is_replaying.load(Ordering::Relaxed) && origin.steps.marked_patches().is_none() {
+            let _ = self.output.send(Output::Live { id }.line()).await;
+            origin.is_replaying.store(false, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn origin(&self, id: u64) -> Result<Arc<Origin>, Error> {
+        let origin = self.running.lock().get(&id).map(|running| running.origin.clone());
+        origin.ok_or_else(|| Error::new(ErrorKind::Invalid, "the calling handler has ended"))
+    }
+
+    /// Makes the program execute the function of its step `id` once.
+    pub(super) async fn execute(&self, id: u64, key: String) -> Outcome {
+        let (executed, outcome) = oneshot::channel();
+        self.executing.lock().insert(id, executed);
+        if self.output.send(Output::Execute { id, key }.line()).await.is_ok()
+            && let Ok(outcome) = outcome.await
+        {
+            return outcome;
+        }
+        // The bridge is ending, which must not be recorded as the step's failure.
+        std::future::pending().await
+    }
+
+    pub(super) fn finish_step(&self, id: u64, line: &[u8]) {
+        if let Some(executed) = self.executing.lock().remove(&id) {
+            let _ = executed.send(
+                decode_done(line)
+                    .map(|effects| effects.response)
+                    .map_err(Error::from),
+            );
+        }
+    }
+
+    pub(super) fn finish(&self, id: u64, line: &[u8]) {
+        let result = decode_done(line);
+        // A handler that has timed out is no longer registered.
+        if let Some(running) = self.running.lock().remove(&id) {
+            let _ = running.done.send(result);
+        }
+    }
+}
+
+/// Cancels an invocation if it is dropped before the program has finished it.
+struct CancelOnDrop<'a>(&'a Program, u64);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let CancelOnDrop(program, id) = *self;
+        if let Some(running) = program.running.lock().remove(&id) {
+            let quiet = running.origin.steps.is_interrupted();
+            // If the queue is full, the handler runs on and its result is ignored.
+            let _ = program.output.try_send(Output::Cancel { id, quiet }.line());
+        }
+    }
+}
+
+pub(super) struct ProgramHandlers {
+    pub pulse: Option<Pulse>,
+    pub types: Vec<TypeInfo>,
+    pub methods: Vec<String>,
+    pub durable: BTreeSet<String>,
+    pub blocks_when_parked: BTreeMap<String, bool>,
+    pub program: Arc<Program>,
+}
+
+#[tonic::async_trait]
+impl Handlers for ProgramHandlers {
+    fn types(&self) -> Vec<TypeInfo> {
+        self.types.clone()
+    }
+
+    fn methods(&self) -> Vec<String> {
+        self.methods.clone()
+    }
+
+    fn is_durable(&self, kind: &str, method: &str) -> bool {
+        !self.durable.is_empty() && self.durable.contains(&format!("{kind}.{method}"))
+    }
+
+    fn blocks_when_parked(&self, kind: &str) -> Option<bool> {
+        self.blocks_when_parked.get(kind).copied()
+    }
+
+    async fn wait_until_running(&self) {
+        if let Some(pulse) = &self.pulse {
+            pulse.wait().await;
+        }
+    }
+
+    async fn invoke(&self, mut invocation: Invocation) -> Result<Effects, HandlerError> {
+        let state = invocation.state.take();
+        let payload = std::mem::take(&mut invocation.payload);
+        let text = state
+            .as_ref()
+            .map(|state| str::from_utf8(&state.data))
+            .transpose();
+        let id = self.program.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let steps = Steps::of(&invocation);
+        let patches = steps.marked_patches();
+        let line = Output::Invoke {
+            patches: patches.as_deref(),
+            id,
+            entity: &invocation.entity,
+            schema: state.as_ref().map_or(0, |state| state.schema),
+            state: text.map_err(|_| HandlerError::Failed("the state is not UTF-8".to_owned()))?,
+            method: &invocation.method,
+            payload: str::from_utf8(&payload)
+                .map_err(|_| HandlerError::Invalid("the argument is not UTF-8".to_owned()))?,
+            sender: &invocation.sender,
+            request_id: &invocation.request_id,
+            traceparent: &invocation.traceparent,
+            tracestate: &invocation.tracestate,
+            read_only: invocation.is_read_only,
+        }
+        .line();
+        let (done, result) = oneshot::channel();
+        let origin = Arc::new(Origin {
+            steps,
+            invocation,
+            is_replaying: AtomicBool::new(patches.is_some()),
+        });
+        self.program.running.lock().insert(id, Running { origin, done });
+        let _cancel = CancelOnDrop(&self.program, id);
+        if self.program.output.send(line).await.is_ok()
+            && let Ok(result) = result.await
+        {
+            return result;
+        }
+        // The bridge is ending. That is no failure of the handler, and must not be committed as one.
+        std::future::pending().await
+    }
+}
