@@ -212,6 +212,20 @@ class Flow:
             await ctx.run("work", asyncio.sleep, 0.05)
 
     @durable
+    async def stumble(self, ctx):
+        async def slow():
+            tries.append("slow")
+            await asyncio.sleep(1)
+
+        async def fail_once():
+            await ctx.run("pause", asyncio.sleep, 0.2)
+            if "failed" not in tries:
+                tries.append("failed")
+                raise OSError("once")
+
+        await asyncio.gather(ctx.run("slow", slow), fail_once())
+
+    @durable
     async def gamble(self, ctx):
         await ctx.run("bet", abs, random.random())
         await ctx.sleep(1.2)
@@ -547,6 +561,11 @@ class ClusterTest(Scenarios, ClusterCase):
     async def test_escalation_past_the_root_ends_the_member(self):
         await self.entities.send("root/a", "add", 13)
         await self.assert_fails(ErrorKind.FAILED, asyncio.wait_for(self.member, TIMEOUT_SECONDS), "root/a")
+
+    async def test_a_failing_branch_does_not_repeat_the_step_of_another(self):
+        tries.clear()
+        await self.entities.call("flow/a", "stumble")
+        self.assertEqual(tries, ["slow", "failed"])
 
     async def test_client_methods(self):
         await asyncio.to_thread(self.check_client_methods)

@@ -41,12 +41,12 @@ class WorkflowTest(unittest.TestCase):
         self.assertEqual(len(rows), len(dict(rows)), "a key has named different work")
         return collections.Counter(who for _, who in rows)
 
-    def deploy(self, release, instances=2):
+    def deploy(self, release, instances=2, check=""):
         text = f"""
             name = "pay"
             command = {json.dumps([sys.executable, str(PROGRAM)])}
             instances = {instances}
-            environment = {{ RELEASE = "{release}", LEDGER = "{self.ledger}" }}
+            environment = {{ RELEASE = "{release}", LEDGER = "{self.ledger}", HOLDFAST_CHECK_REPLAY = "{check}" }}
             update = {{ bake = "2s", max_surge = 1 }}
             restart = {{ backoff_min = "200ms", backoff_max = "1s" }}
             [entities]
@@ -54,13 +54,13 @@ class WorkflowTest(unittest.TestCase):
         file = self.sandbox.write("pay.toml", text)
         return self.sandbox.run("service", "apply", file, "--wait")
 
-    def must_deploy(self, release, instances=2):
-        result = self.deploy(release, instances)
+    def must_deploy(self, release, **options):
+        result = self.deploy(release, **options)
         self.assertEqual(result.returncode, 0, result.stderr)
 
     def http(self, path, body=None, key="", service="pay"):
         url = f"http://{self.sandbox.endpoints}/v1/entities/default/{service}/payroll/{path}"
-        data = None if body is None else json.dumps(body).encode()
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(url, data, {"Idempotency-Key": key} if key else {})
         try:
             with urllib.request.urlopen(request, timeout=DEADLINE) as response:
@@ -133,14 +133,25 @@ class WorkflowTest(unittest.TestCase):
         until("all have ended", lambda: len(self.invocations("succeeded")) == len(names), DEADLINE)
         self.assertEqual(sorted(self.query("SELECT who FROM attempts")), [(name,) for name in names])
 
-    def test_a_call_that_kills_its_member_is_parked_and_retried_in_bulk(self):
+    def test_a_call_that_kills_its_members_fails_for_good(self):
         self.must_deploy(1)
-        call = ("entity", "call", "pay", "payroll/x", "crash", "--request-id=x")
-        until("it is parked", lambda: "is parked" in self.sandbox.run(*call).stderr, DEADLINE)
-        self.assertIn("is blocked", self.sandbox.run("entity", "call", "pay", "payroll/x", "book").stderr)
-        self.sandbox.output("entity", "call", "pay", "payroll/y", "book")
-        self.assertEqual(self.sandbox.json("entity", "parked", "retry", "pay", "--all")["entities"], 1)
-        self.assertEqual(self.invocations("parked"), [])
+        until("it has failed", lambda: self.http("x/crash", b"null", "x")[0] == 409, DEADLINE)
+        self.assertIn("members have died", self.http("x/crash", b"null", "x")[1]["error"])
+        self.sandbox.output("entity", "call", "pay", "payroll/x", "book")
+
+    def test_parked_requests_block_their_entities_until_they_are_retried_in_bulk(self):
+        self.must_deploy(1)
+        for name in "ab":
+            self.start(name)
+            self.wait_for(name, "progress")
+        self.must_deploy(2, check="0")
+        for name in "ab":
+            self.assertEqual(self.http(f"{name}/signals/approval", True)[0], 202)
+        until("both are parked", lambda: len(self.invocations("parked")) == 2)
+        self.assertIn("is blocked", self.sandbox.run("entity", "call", "pay", "payroll/a", "book").stderr)
+        self.must_deploy(3)
+        self.assertEqual(self.sandbox.json("entity", "parked", "retry", "pay", "--all")["entities"], 2)
+        self.assertEqual([self.wait_for(name, "response") for name in "ab"], ["approved"] * 2)
 
     def test_every_payment_is_made_once_under_faults_and_a_restore(self):
         self.must_deploy(1)

@@ -7,11 +7,11 @@ use crate::member::journal::{Interruption, Journal, Origin, Progress};
 use crate::replay::Replay;
 use crate::{ACTIVATE, Effects, Error, HandlerError, Invocation, TypeInfo, v1};
 use futures::FutureExt;
-use futures::future::maybe_done;
+use futures::future::{MaybeDone, maybe_done};
 use std::collections::VecDeque;
 use std::mem::take;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -182,7 +182,7 @@ impl Actor {
                 }
             } else if batch.jobs.is_empty() {
                 journal.release(self.origin());
-                interruption = drive(&journal, job, &mut handler).await;
+                interruption = drive(&journal, job, handler.as_mut()).await;
             }
             let mut result = handler.take_output().filter(|_| is_committed);
             if let Some(Ok(effects)) = &mut result {
@@ -360,7 +360,7 @@ pub(super) async fn beside<T>(main: impl Future<Output = T>, other: impl Future<
 async fn drive(
     journal: &Journal,
     job: &Job,
-    mut handler: impl Future<Output = ()> + Unpin,
+    mut handler: Pin<&mut MaybeDone<impl Future<Output = HandlerResult>>>,
 ) -> Option<Interruption> {
     tokio::select! {
         biased;
@@ -368,7 +368,10 @@ async fn drive(
         () = journal.first_step() => {}
     }
     let close = async {
-        handler.await;
+        handler.as_mut().await;
+        if matches!(handler.output_mut(), Some(Err(HandlerError::Failed(_)))) {
+            journal.finish_effects().await;
+        }
         // A commit in flight must end, so that the invocation's position is known.
         journal.close();
     };

@@ -290,6 +290,13 @@ impl Journal {
         self.state.lock().is_interrupted
     }
 
+    /// Lets no further step begin, and waits until the running effects are recorded. In a bridged program they outlive a handler that
+    /// has failed, and its next attempt would repeat them.
+    pub(in crate::member) async fn finish_effects(&self) {
+        self.state.lock().failure.get_or_insert_with(crate::steps::ended);
+        self.wait_until(|state| state.executing == 0).await;
+    }
+
     /// Ends the steps of a handler that has returned or was dropped.
     pub(in crate::member) fn close(&self) {
         self.closed.cancel();
