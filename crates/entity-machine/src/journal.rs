@@ -67,9 +67,9 @@ pub struct Invocation {
     /// What its handler has published.
     #[prost(bytes = "bytes", tag = "22")]
     pub progress: Bytes,
-    /// Whether a step has failed for the journal's limit. The following ones use its reserve.
-    #[prost(bool, tag = "23")]
-    pub is_full: bool,
+    /// The step that has failed for the journal's limit. The following ones use its reserve.
+    #[prost(uint32, optional, tag = "23")]
+    pub full_at: Option<u32>,
     /// Whether its last step could not be cancelled.
     #[prost(bool, tag = "24")]
     pub is_shielded: bool,

@@ -223,7 +223,12 @@ impl Edit<'_, '_, '_> {
                 "a handler can have at most {ENTITY_JOURNAL_STEPS} steps, with {ENTITY_JOURNAL_BYTES} bytes"
             )
         };
-        if is_beyond(if has_signals { 2 } else { 1 }) {
+        let is_exhausted = match open.full_at {
+            _ if !has_signals => is_beyond(1),
+            Some(_) => is_beyond(2),
+            None => open.next_step >= 2 * ENTITY_JOURNAL_STEPS,
+        };
+        if is_exhausted {
             return reject(UpdateStatus::Invalid, too_long());
         }
         let mut step = Step {
@@ -235,8 +240,10 @@ impl Edit<'_, '_, '_> {
         } else {
             0
         };
-        if is_beyond(1) && !open.is_full && !step.kind().is_observation() {
-            open.is_full = true;
+        if is_beyond(1) && open.full_at.is_none() && !step.kind().is_observation() {
+            open.full_at = Some(step.number);
+            // Concurrent steps can overshoot the limit by any amount, which must not use up the reserve.
+            open.journal_bytes = open.journal_bytes.min(ENTITY_JOURNAL_BYTES);
             step.result = Some(encode(&Outcome::error(ErrorKind::Invalid, too_long())));
         } else if step.is_cancellable && open.cancellation() == Cancellation::Requested {
             open.set_cancellation(Cancellation::Delivered);
@@ -330,7 +337,9 @@ impl Edit<'_, '_, '_> {
             );
         };
         open.waits.retain(|wait| wait.step != link.number);
-        open.journal_bytes += result.len() as u64;
+        if open.full_at.is_none_or(|full_at| link.number > full_at) {
+            open.journal_bytes += result.len() as u64;
+        }
         open.progress_ms = open.progress_ms.max(clock_ms);
         if open.cancellation() == Cancellation::Forwarded && step.callee != 0 {
             if Outcome::read(&result).error.is_some() {

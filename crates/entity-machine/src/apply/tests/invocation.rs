@@ -407,7 +407,7 @@ fn a_full_journal_fails_one_step_and_lets_the_handler_compensate() {
         result: Some(vec![0; ENTITY_PAYLOAD_BYTES].into()),
         ..call("s/1")
     };
-    for _ in 0..ENTITY_JOURNAL_BYTES as usize / ENTITY_PAYLOAD_BYTES {
+    for _ in 0..3 * ENTITY_JOURNAL_BYTES as usize / ENTITY_PAYLOAD_BYTES {
         app.begin("o/1", large.clone());
     }
     let full = app.begin("o/1", call("s/1")).and_then(|outcome| outcome.error);
