@@ -147,9 +147,15 @@ class Saga:
 
 
 class Declined(Rejected):
+    missing: Decimal
+
     def __init__(self, code):
         super().__init__(f"declined with {code}")
-        self.code = code
+        self.connection, self.code, self.missing = object(), code, Decimal("0.10")
+
+
+def misbehave(how):
+    raise {"exit": SystemExit, "stop": StopIteration, "cancel": asyncio.CancelledError}[how]("\ud800")
 
 
 def decline():
@@ -197,6 +203,10 @@ class Flow:
     async def attempt(self, ctx, result):
         with suppress(EntityError):
             await ctx.run("try", try_with_key, result, attempts=2)
+
+    @handler
+    async def unusual(self, ctx, how):
+        await ctx.run("misbehave", misbehave, how)
 
     @durable
     async def impatient(self, ctx):
@@ -352,8 +362,13 @@ class Scenarios:
 
     async def test_a_subclass_of_rejected_is_caught_as_itself(self):
         self.assertEqual(await self.entities.call("flow/a", "catch"), 51)
-        with self.assertRaisesRegex(Declined, "^declined with 51$"):
+        with self.assertRaisesRegex(Declined, "^declined with 51$") as caught:
             await self.entities.call("flow/a", "charge")
+        self.assertEqual(caught.exception.missing, Decimal("0.10"))
+
+    async def test_any_exception_of_a_step_only_fails_it(self):
+        for how, text in [("exit", "SystemExit"), ("stop", "StopIteration"), ("cancel", "was cancelled")]:
+            await self.assert_fails(ErrorKind.FAILED, self.entities.call("flow/a", "unusual", how), text)
 
     async def test_a_step_has_its_own_attempts_timeout_and_key(self):
         tries.clear()

@@ -107,15 +107,20 @@ class Bridge:
             raise self._ended()
         number = next(self._ids)
 
-        async def attempt(key: str) -> None:
-            self.send("executed", number, await execute(key))
+        async def attempt(key: str, reply: asyncio.Future[Any]) -> None:
+            try:
+                self.send("executed", number, await execute(key))
+            except asyncio.CancelledError:
+                if reply.done():
+                    raise
+                self.send("executed", number, fault(ErrorKind.FAILED, "the function was cancelled"))
 
         self.send("run", number, fields)
         self._requests[number] = reply = self._loop.create_future()
         try:
             while isinstance(payload := await reply, _Execute):
                 self._requests[number] = reply = self._loop.create_future()
-                running = self._loop.create_task(attempt(payload.key))
+                running = self._loop.create_task(attempt(payload.key, reply))
                 # The bridge speaks again before the function returns only if that has timed out.
                 reply.add_done_callback(partial(_cancel, running))
         except asyncio.CancelledError:

@@ -41,6 +41,14 @@ def step_key() -> str:
     raise RuntimeError("step_key() works only in the function of a `ctx.run`, with a current `holdfast`")
 
 
+def _call_in_thread(function: Callable[..., R], arguments: tuple[Any, ...]) -> R:
+    try:
+        return function(*arguments)
+    except StopIteration as error:
+        # A future cannot hold this one, and would never complete.
+        raise RuntimeError("the function raised StopIteration") from error
+
+
 @dataclass(frozen=True)
 class Supervision:
     """What happens to an entity when one of its handlers fails. No policy changes the committed state."""
@@ -166,12 +174,15 @@ class Context:
                 if inspect.iscoroutinefunction(function):
                     result = function(*arguments)
                 else:
-                    call = partial(copy_context().run, function, *arguments)
+                    call = partial(copy_context().run, _call_in_thread, function, arguments)
                     result = await asyncio.get_running_loop().run_in_executor(self._threads, call)
                 result = await result if inspect.isawaitable(result) else result
             except Rejected as error:
                 return rejection(error)
-            except Exception as error:
+            except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+                raise
+            except BaseException as error:
+                # A library's `sys.exit` would end the member, and so repeat the steps of all its entities.
                 log.exception("the step %s of %s failed", name, self.entity)
                 return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
             try:

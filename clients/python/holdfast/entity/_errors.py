@@ -5,14 +5,18 @@ from __future__ import annotations
 import contextlib
 import enum
 import json
+import logging
 
 from ..v1 import entities_pb2 as pb
+from ._values import Codec, attribute_codecs
 
 #: The message of the rejection with which a cancelled step or request ends.
 CANCELLED = "the request was cancelled"
 #: The same for a wait at its timeout.
 TIMED_OUT = "no signal arrived in time"
 CLASS_INFO_BYTES = 512
+
+log = logging.getLogger("holdfast.entity")
 
 
 class ErrorKind(enum.Enum):
@@ -56,7 +60,8 @@ class EntityError(Exception):
 class Rejected(EntityError):
     """Raised by a handler to decline a call, and then at the caller. It is no failure of the entity.
 
-    A subclass is raised as itself wherever it is defined, with its attributes if they are a little JSON.
+    A subclass is raised as itself wherever it is defined. It keeps the attributes that could be stored as an
+    entity's, within about 400 bytes.
     """
 
     def __init__(self, message: str) -> None:
@@ -95,23 +100,42 @@ def error_of(kind: ErrorKind, message: str, class_info: str = "") -> EntityError
         (cls,) = [_CLASSES[name][module]] if module in _CLASSES[name] else _CLASSES[name].values()
         error = cls.__new__(cls)
         Rejected.__init__(error, message)
-        vars(error).update(attributes)
+        codecs = attribute_codecs(cls)
+        vars(error).update(
+            {name: codecs.get(name, Codec()).load(value) for name, value in attributes.items()}
+        )
         return error
     return {CANCELLED: Cancelled, TIMED_OUT: TimedOut}.get(message, Rejected)(message)
 
 
 def fault(kind: ErrorKind, message: str, class_info: str = "") -> dict[str, object]:
     """Returns an error as the bridge takes it."""
+    # The bridge takes only valid Unicode.
+    message = message.encode(errors="replace").decode()
     return {"error": {"kind": kind.value, "message": message, "class_info": class_info}}
 
 
 def rejection(error: Rejected) -> dict[str, object]:
     """Like `fault`, with what `error_of` needs to restore a subclass."""
     cls = type(error)
-    if cls not in (Rejected, Cancelled, TimedOut):
-        for attributes in ({name: value for name, value in vars(error).items() if name != "kind"}, {}):
-            with contextlib.suppress(TypeError, ValueError):
-                info = json.dumps([cls.__module__, cls.__qualname__, attributes], separators=(",", ":"))
-                if len(info) <= CLASS_INFO_BYTES:
-                    return fault(ErrorKind.REJECTED, str(error), info)
+    if cls in (Rejected, Cancelled, TimedOut):
+        return fault(ErrorKind.REJECTED, str(error))
+
+    def describe(attributes: dict[str, object]) -> str:
+        info = [cls.__module__, cls.__qualname__, attributes]
+        if len(text := json.dumps(info, separators=(",", ":"))) > CLASS_INFO_BYTES:
+            raise ValueError(f"the class and its attributes exceed {CLASS_INFO_BYTES} bytes")
+        return text
+
+    codecs, kept = attribute_codecs(cls), dict[str, object]()
+    for name, value in vars(error).items():
+        try:
+            if name not in ("kind", "__notes__"):
+                candidate = {**kept, name: codecs.get(name, Codec()).store(name, value)}
+                describe(candidate)
+                kept = candidate
+        except (TypeError, ValueError) as cause:
+            log.warning("%s loses its attribute %s: %s", cls.__qualname__, name, cause)
+    with contextlib.suppress(ValueError):
+        return fault(ErrorKind.REJECTED, str(error), describe(kept))
     return fault(ErrorKind.REJECTED, str(error))
