@@ -46,7 +46,9 @@ class WorkflowTest(unittest.TestCase):
             name = "pay"
             command = {json.dumps([sys.executable, str(PROGRAM)])}
             instances = {instances}
-            environment = {{ RELEASE = "{release}", LEDGER = "{self.ledger}", HOLDFAST_CHECK_REPLAY = "{check}" }}
+            environment.RELEASE = "{release}"
+            environment.LEDGER = "{self.ledger}"
+            environment.HOLDFAST_CHECK_REPLAY = "{check}"
             update = {{ bake = "2s", max_surge = 1 }}
             restart = {{ backoff_min = "200ms", backoff_max = "1s" }}
             [entities]

@@ -255,11 +255,13 @@ async fn scaling_to_zero_waits_until_the_instances_have_stopped() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_with_a_newer_schema_is_not_rolled_back() -> Result<()> {
     let fixture = Fixture::start().await?;
-    fixture.apply("old", "entities = {}")?;
+    // The program is no member, and would never pass the default probe.
+    let application = "entities = {}\nreadiness.exec = ['true']";
+    fixture.apply("old", application)?;
     fixture.until_stable(1).await?;
     fixture.apply(
         "broken",
-        "entities = {}\nupdate.max_failures = 0\nrestart.max = 1",
+        &format!("{application}\nupdate.max_failures = 0\nrestart.max = 1"),
     )?;
     let heartbeat = v1::MemberHeartbeat {
         namespace: "default".into(),
@@ -297,7 +299,7 @@ async fn a_version_with_a_newer_schema_is_not_rolled_back() -> Result<()> {
 
     fixture.apply(
         "broken",
-        "entities = {}\nupdate.max_failures = 1\nrestart.max = 1",
+        &format!("{application}\nupdate.max_failures = 1\nrestart.max = 1"),
     )?;
     let view = fixture.until_reason(v1::ReasonKind::RollbackHeld, 0).await?;
     assert_eq!(view.service.map(|service| service.version), Some(3));

@@ -152,7 +152,7 @@ impl Actor {
         let invocation = self.invocation_of(job, batch.state(&self.entity), &journal);
         journal.identify(&invocation);
         if matches!(job, Job::Call(call) if call.is_suspect) {
-            // As an invocation, it is parked if it keeps ending its members.
+            // As an invocation, it fails for good if it keeps ending its members.
             if !Box::pin(self.commit(take(batch), info)).await {
                 return Ran::Discarded;
             }
