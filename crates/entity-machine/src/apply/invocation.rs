@@ -493,10 +493,36 @@ impl Edit<'_, '_, '_> {
     /// Lets a parked invocation continue, with new tries for the step that it failed at.
     pub(super) fn retry_invocation(&mut self, name: &str, id: u64, retry: Retry) -> Result<(), Rejection> {
         let journal = self.journal(name, id)?;
-        for step in journal.iter().rev().take_while(|step| !step.has_effect()) {
+        let first = journal
+            .iter()
+            .rposition(Step::has_effect)
+            .map_or(0, |last| last + 1);
+        let failed = &journal[first..];
+        let handled = last_handled_failure(failed).filter(|_| self.store.has_signals);
+        for step in failed.iter().rev().take_while(|step| Some(step.number) > handled) {
             self.remove_step(id, step.number);
         }
         self.invocation(name, id)?.set_retry(retry);
         Ok(())
     }
+}
+
+/// Among steps without a known effect, returns the last failure after which the handler has begun other work, such as its
+/// compensation. That work may have had an effect although it has failed, so the handler must not go back before it.
+fn last_handled_failure(steps: &[Step]) -> Option<u32> {
+    let mut tried = BTreeSet::new();
+    let mut given_up = BTreeSet::new();
+    let mut seen = None;
+    let mut handled = None;
+    for step in steps {
+        let returned = step.follows.iter().filter(|number| given_up.contains(*number));
+        seen = returned.copied().max().max(seen);
+        if matches!(step.kind(), StepKind::Call | StepKind::Run) {
+            if tried.insert((&step.target, &step.method, step.digest)) {
+                handled = seen;
+            }
+            given_up.extend(step.is_last_try.then_some(step.number));
+        }
+    }
+    handled
 }

@@ -293,6 +293,27 @@ fn a_failed_attempt_forgets_its_callees_failures_but_not_their_effects() {
 }
 
 #[test]
+fn a_retry_continues_a_compensation_but_repeats_concurrent_failures() {
+    for (follows, kept) in [(vec![1], 2), (vec![], 1)] {
+        let mut app = App::new();
+        let last_try = |target, follows| Step {
+            is_last_try: true,
+            follows,
+            ..call(target)
+        };
+        app.open("a/1", None, call("charge/1"));
+        app.respond("charge/1", app.link("a/1", 0), success("paid"));
+        app.begin("a/1", last_try("ship/1", vec![0]));
+        app.respond("ship/1", app.link("a/1", 1), failure());
+        app.begin("a/1", last_try("refund/1", follows));
+        app.respond("refund/1", app.link("a/1", 2), failure());
+        app.advance("a/1", |update| update.park = "failed".into());
+        assert_eq!(app.manage(ManageKind::RetryParked, "a/1", 0), None);
+        assert_eq!(app.results("a/1").len(), kept);
+    }
+}
+
+#[test]
 fn a_parked_invocation_needs_consent_for_a_changed_state_and_answers_when_dropped() {
     let mut app = App::new();
     app.open("a/1", None, timed(0));
