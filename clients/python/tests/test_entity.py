@@ -171,6 +171,9 @@ def try_with_key(result):
 
 @app.entity("flow")
 class Flow:
+    async def close_over(self, ctx):
+        return [await ctx.run("pay", step_key) for _ in range(2)]
+
     @durable
     async def vote(self, ctx, timeout):
         """Collects votes until the poll is closed. The wait that loses is abandoned."""
@@ -376,6 +379,10 @@ class Scenarios:
             await self.entities.call("flow/a", "attempt", result)
         self.assertEqual([tries.count(key) for key in tries], [2, 2, 1])
         await self.assert_fails(ErrorKind.FAILED, self.entities.call("flow/a", "impatient"), "timed out")
+
+    async def test_steps_that_only_their_order_tells_apart_get_no_key(self):
+        call = self.entities.call("flow/a", "close_over")
+        await self.assert_fails(ErrorKind.FAILED, call, "occurs again without arguments")
 
     async def test_a_handler_that_has_dealt_with_an_error_is_cancelled(self):
         working = asyncio.ensure_future(self.entities.call("flow/a", "persist", request_id="r"))

@@ -116,6 +116,15 @@ async fn forward(operation: Operation, segments: Segments, request: Request) -> 
                 if head.uri.query().is_some() {
                     return Err(Status::invalid_argument("a signal has no query parameters"));
                 }
+                // The wait that took it would fail, although its sender could still correct it.
+                if let Some(error) = serde_json::from_slice::<Value>(&call.payload)
+                    .err()
+                    .filter(|_| !call.payload.is_empty())
+                {
+                    return Err(Status::invalid_argument(format!(
+                        "a signal must be JSON: {error}"
+                    )));
+                }
                 call.set_kind(EntityCallKind::CallSignal);
             }
             let success = match call.kind() {

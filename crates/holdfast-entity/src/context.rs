@@ -4,9 +4,11 @@ use crate::client::{decode, encode, new_call};
 use crate::entity::{assert_identifier, classify, millis};
 use crate::steps::{RunOptions, Steps};
 use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
-use crate::{Effects, Error, Invocation, Supervision};
+use crate::{Effects, Error, ErrorKind, Invocation, Supervision};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -19,6 +21,8 @@ pub struct Context {
     invocation: Invocation,
     steps: Steps,
     calls: AtomicU32,
+    /// The names of the steps that have had a key but no argument.
+    bare_steps: Mutex<BTreeSet<String>>,
     effects: Effects,
 }
 
@@ -28,6 +32,7 @@ impl Context {
             steps: Steps::of(&invocation),
             invocation,
             calls: AtomicU32::new(0),
+            bare_steps: Mutex::default(),
             effects: Effects::default(),
         }
     }
@@ -94,6 +99,8 @@ impl Context {
     /// Performs an effect outside Holdfast, or reads something that changes, such as the time. Once its result is recorded,
     /// a repeated handler gets that instead. `action` runs again only after a failure, or if its member ends before that.
     ///
+    /// Steps with one name are told apart only by their order, which `select!` and a `HashMap` change. Prefer [`Context::step`].
+    ///
     /// # Errors
     ///
     /// `Rejected` if `action` has [rejected](crate::reject) or the request [was cancelled](Error::is_cancelled), and `Failed`
@@ -103,7 +110,7 @@ impl Context {
         R: Serialize + DeserializeOwned,
         F: Future<Output = crate::Result<R>>,
     {
-        self.step(name).run(|_| action()).await
+        self.step(name).perform(|_| action()).await
     }
 
     /// Prepares a [`Context::run`] that gets an idempotency key, or has an argument, attempts or a timeout of its own.
@@ -285,7 +292,7 @@ pub struct Step<'a> {
 
 impl Step<'_> {
     /// Says what the effect is for, such as the payee. In a durable handler, a recorded result is then returned only for the same
-    /// argument, and the key depends on it. Steps with one name are otherwise told apart only by their order.
+    /// argument, and the key depends on it. Each but one of the steps with a name needs it.
     pub fn argument(mut self, argument: impl Serialize) -> Self {
         self.argument = encode("the step's argument", &argument);
         self
@@ -305,7 +312,29 @@ impl Step<'_> {
 
     /// Like [`Context::run`]. `action` gets an idempotency key for the other system, which is the same in every try, also after a
     /// restore, and differs for any other work.
-    pub async fn run<R, F>(self, mut action: impl FnMut(String) -> F) -> Result<R, Error>
+    ///
+    /// # Errors
+    ///
+    /// Also `Invalid` if neither it nor an earlier step with its name has an [argument](Step::argument). Only their order would
+    /// tell them apart, and in another order each would get the other's result and key.
+    pub async fn run<R, F>(self, action: impl FnMut(String) -> F) -> Result<R, Error>
+    where
+        R: Serialize + DeserializeOwned,
+        F: Future<Output = crate::Result<R>>,
+    {
+        let name = self.name;
+        if self.argument.as_ref().is_ok_and(Vec::is_empty)
+            && !self.context.bare_steps.lock().insert(name.to_owned())
+        {
+            let text = format!(
+                "the step {name:?} occurs again without an argument; give it one that tells them apart"
+            );
+            return Err(Error::new(ErrorKind::Invalid, text));
+        }
+        self.perform(action).await
+    }
+
+    async fn perform<R, F>(self, mut action: impl FnMut(String) -> F) -> Result<R, Error>
     where
         R: Serialize + DeserializeOwned,
         F: Future<Output = crate::Result<R>>,

@@ -97,6 +97,7 @@ class WorkflowTest(unittest.TestCase):
         until("all wait", lambda: len(self.invocations("waiting")) == 3)
         self.assertEqual(self.invocations("sleeping"), [])
         self.assertIn("waits for approval", self.sandbox.output("entity", "invocations", "pay"))
+        self.assertEqual(self.http("a/requests/a/signals/approval", b"{")[0], 400)
         self.assertEqual(self.http("a/requests/a/signals/approval", True, "once")[0], 202)
         self.sandbox.output("entity", "signal", "pay", "payroll/b", "approval", "true")
         self.assertEqual(self.http("c/requests/c/cancel", "")[0], 202)

@@ -28,16 +28,21 @@ PROGRESS_BYTES = 4096
 FOREVER_MS = 2**64 - 1
 
 log = logging.getLogger("holdfast.entity")
-_step_key: ContextVar[str] = ContextVar("holdfast.entity.step_key", default="")
+# None in a step that only its position tells from an earlier one.
+_step_key: ContextVar[str | None] = ContextVar("holdfast.entity.step_key", default="")
 
 
 def step_key() -> str:
     """In the function of a `Context.run`, returns the step's idempotency key for the other system.
 
-    It is the same in every try, also after a restore, and differs for any other work.
+    It is the same in every try, also after a restore, and differs for any other work. Raises
+    `RuntimeError` if neither this step nor an earlier one with its name has arguments, because in another
+    order each would get the other's key.
     """
     if key := _step_key.get():
         return key
+    if key is None:
+        raise RuntimeError("the step occurs again without arguments; pass `ctx.run` what tells them apart")
     raise RuntimeError("step_key() works only in the function of a `ctx.run`, with a current `holdfast`")
 
 
@@ -110,6 +115,7 @@ class Context:
         self._calls = itertools.count()
         self._threads = threads
         self._request = invocation
+        self._bare_steps: set[str] = set()
         self._branches: dict[str, bool] = {}
 
     def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
@@ -167,9 +173,12 @@ class Context:
         Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
         exception or a timeout.
         """
+        is_ambiguous = not arguments and name in self._bare_steps
+        if not arguments:
+            self._bare_steps.add(name)
 
         async def execute(key: str) -> Message:
-            _step_key.set(key)
+            _step_key.set(None if is_ambiguous else key)
             try:
                 if inspect.iscoroutinefunction(function):
                     result = function(*arguments)

@@ -197,9 +197,30 @@ async fn pay_all((): &mut (), ctx: &mut Context, payees: std::collections::HashS
 async fn keys((): &mut (), ctx: &mut Context, _: u32) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for _ in 0..2 {
-        keys.push(ctx.step("charge").run(|key| async { Ok(key) }).await?);
+        keys.push(
+            ctx.step("charge")
+                .argument(5)
+                .run(|key| async { Ok(key) })
+                .await?,
+        );
     }
     Ok(keys)
+}
+
+async fn bare((): &mut (), ctx: &mut Context, (): ()) -> Result<String> {
+    let quote = || ctx.step("quote").run(|_| async { Ok(()) });
+    quote().await?;
+    Ok(quote()
+        .await
+        .err()
+        .map(|error| error.to_string())
+        .unwrap_or_default())
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_that_only_their_order_tells_apart_are_refused() {
+    let error: String = workflows().call("w/a", "bare", ()).await.unwrap();
+    assert!(error.contains("occurs again without an argument"), "{error}");
 }
 
 fn workflows() -> TestKit {
@@ -208,6 +229,7 @@ fn workflows() -> TestKit {
         .method("race", race)
         .method("vote", vote)
         .method("pay_all", pay_all)
+        .method("bare", bare)
         .method("keys", keys);
     TestKit::new(kind.durable("race").durable("pay_all"))
 }
