@@ -80,6 +80,23 @@ download() {
     publish "$prebuilt"
 }
 
+# Adds a static libstdc++, which the linker finds here before the system's, so that the shipped binary does not need one.
+# Its only use of a glibc later than 2.34 is arc4random, which is therefore included.
+add_standard_library() {
+    mkdir -p "$work"
+    cp "$(clang++ -print-file-name=libstdc++.a)" "$work/libstdc++.a"
+    clang -x c -O2 -fPIC -fvisibility=hidden -c -o "$work/arc4random.o" - <<'SOURCE'
+int getentropy(void *, unsigned long);
+unsigned arc4random(void) {
+    unsigned value;
+    if (getentropy(&value, sizeof value)) __builtin_abort();
+    return value;
+}
+SOURCE
+    ar rs "$work/libstdc++.a" "$work/arc4random.o"
+    mv "$work/libstdc++.a" "$compiled/"
+}
+
 configure_cargo() { # DIRECTORY
     local config=.cargo/config.toml
     local header="# Written by scripts/build-rocksdb.sh: RocksDB is compiled once per machine."
@@ -99,6 +116,7 @@ if [ $# = 1 ] && { [ -e "$prebuilt/librocksdb.a" ] || { [ ! -e "$compiled/libroc
     library=$prebuilt
 else
     [ -e "$compiled/librocksdb.a" ] || compile
+    [ -e "$compiled/libstdc++.a" ] || add_standard_library
     library=$compiled
 fi
 [ $# = 0 ] || configure_cargo "$library"

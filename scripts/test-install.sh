@@ -108,6 +108,11 @@ step_tarball() {
         [ -s "prefix/$file" ] || fail "the tarball lacks $file"
     done
     [[ $(readelf --sections prefix/bin/holdfast) != *.symtab* ]] || fail "the binary is not stripped"
+    [[ $(readelf --dynamic prefix/bin/holdfast) != *libstdc++* ]] || fail "the binary needs the system's libstdc++"
+    # On a later glibc than Debian 12's, Rust's standard library links newer functions.
+    if printf '%s\n' "$(getconf GNU_LIBC_VERSION)" "glibc 2.36" | sort -CV; then
+        [[ ! $(readelf --version-info prefix/bin/holdfast) =~ GLIBC_2\.3[5-9] ]] || fail "the binary needs ${BASH_REMATCH[0]}"
+    fi
     [ "$(prefix/bin/holdfast --version)" = "$("$binary" --version)" ] || fail "the binary reports another version"
     if command -v systemd-analyze >/dev/null; then
         local warnings
