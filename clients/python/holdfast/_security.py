@@ -82,6 +82,17 @@ class SecurityMethods(Transport):
         request = pb.JoinClusterRequest(token=token, signing_request=signing_request)
         return self._unary("Certificates.Join", request, pb.IssuedCertificate, Retry.IDEMPOTENT)
 
+    def create_host_token(
+        self, roles: Iterable[str], *, name: str = "", uses: int = 0, ttl_ms: int = 0
+    ) -> pb.CreateJoinTokenResponse:
+        """Creates a token with which `holdfast setup` joins hosts as `controller`, `agent` or `lb`."""
+        request = pb.CreateHostTokenRequest(roles=roles, name=name, uses=uses, ttl_ms=ttl_ms)
+        return self._unary("Certificates.CreateHostToken", request, pb.CreateJoinTokenResponse, Retry.NEVER)
+
+    def join_host(self, request: pb.JoinHostRequest) -> pb.JoinHostResponse:
+        """Exchanges a use of a host token for the host's credentials."""
+        return self._unary("Certificates.JoinHost", request, pb.JoinHostResponse, Retry.IDEMPOTENT)
+
     def renew_certificate(self, certificate: str, signing_request: str) -> pb.IssuedCertificate:
         """Reports a process's certificate. The response has its renewal if one is due."""
         request = pb.RenewCertificateRequest(certificate=certificate, signing_request=signing_request)

@@ -33,6 +33,8 @@ pub struct Config {
     /// Controller client addresses, as `host:port`. The agent discovers the rest from any one that responds.
     /// Listing several lets it start while some are down.
     pub controllers: Vec<String>,
+    /// A file with further controllers. See [`holdfast_client::Client::following`]. Default: none.
+    pub controllers_file: Option<PathBuf>,
     /// TLS files and token for all connections to controllers. They need the role `agent`, and the certificate's
     /// common name or the token's name must equal `name`. Default: anonymous plaintext.
     pub credentials: Credentials,
@@ -84,6 +86,7 @@ impl Default for Config {
             devices: BTreeMap::new(),
             data_dir: PathBuf::new(),
             controllers: Vec::new(),
+            controllers_file: None,
             credentials: Credentials::default(),
             address: "127.0.0.1".to_owned(),
             ports: 20_000..30_000,

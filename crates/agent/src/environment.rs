@@ -31,6 +31,8 @@ pub struct HostEnvironment {
     pub has_gpus: bool,
     /// The controllers' client addresses, separated by commas.
     pub endpoints: String,
+    /// A file whose controllers replace those, once it has any.
+    pub controllers_file: Option<std::path::PathBuf>,
     /// Variables that name the agent's binary and CA file. They are valid only in the host's file system.
     pub files: Environment,
 }
@@ -59,8 +61,19 @@ impl HostEnvironment {
             address: config.address.clone(),
             has_gpus: config.devices.contains_key(GPU),
             endpoints: endpoints.collect::<Vec<_>>().join(","),
+            controllers_file: config.controllers_file.clone(),
             files: files.collect(),
         }
+    }
+
+    fn current_endpoints(&self) -> String {
+        let file = self.controllers_file.as_deref();
+        let listed = file.into_iter().flat_map(holdfast_client::read_endpoints);
+        let listed: Vec<String> = listed.map(|address| format!("https://{address}")).collect();
+        if listed.is_empty() {
+            return self.endpoints.clone();
+        }
+        listed.join(",")
     }
 }
 
@@ -170,7 +183,7 @@ pub fn environment(
     }
     let is_member = |launch: &&Launch| launch.ports.iter().any(|port| port.name == ENTITIES_PORT);
     if let Some(launch) = launch.clone().find(is_member) {
-        set("HOLDFAST_ENDPOINTS", host.endpoints.clone());
+        set("HOLDFAST_ENDPOINTS", host.current_endpoints());
         if launch.driver == "exec" {
             variables.extend(host.files.clone());
         }

@@ -95,6 +95,7 @@ pub use docker::DockerDriver;
 pub use drivers::{Drivers, RemoteDriver};
 pub use error::Error;
 pub use exec::sockets::parse_busy_ports;
+pub use exec::user::UserRestriction;
 pub use exec::watchdog::run as run_watchdog;
 pub use exec::{ExecDriver, LogRotation};
 pub use files::FileError;

@@ -108,11 +108,11 @@ impl ControllerLinks {
     /// Maintains a stream to every controller in the cluster map. Uses the configured addresses until a map
     /// is available.
     pub async fn run(self) {
-        let controllers = self.client.endpoints();
         let mut last_denial = String::new();
         let mut denials = Backoff::new(BACKOFF_MAX, DENIED_BACKOFF_MAX);
         let mut links = BTreeMap::new();
         loop {
+            let controllers = self.client.endpoints();
             let followed = self.follow_map(&controllers, &mut links).await;
             let delay = self.delay_if_denied(&followed, &mut denials);
             match followed {

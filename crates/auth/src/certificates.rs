@@ -5,11 +5,12 @@
 //!
 //! Invariants:
 //!
-//! - A join token yields certificates for one key.
+//! - Each use of a join token yields certificates for one key, or for one set of a host's keys.
 //! - A renewal has the key, names, groups and family of the certificate that it replaces, so it grants nothing new and is
 //!   revoked with it. A person's certificate is never renewed.
 //! - A renewal needs a current policy, except for a controller, without which there may never be a quorum again.
 
+mod host;
 mod issuer;
 mod tracker;
 
@@ -26,13 +27,16 @@ use pki::{Kind, ProvenKey, Subject};
 use proto::peer::StatusAsk;
 use proto::v1;
 use tonic::{Request, Response, Status};
-use types::epoch::TOKEN_ROLES_SINCE;
+use types::NodeId;
+use types::epoch::{HOST_TOKENS_SINCE, TOKEN_ROLES_SINCE};
 use types::limits::REPLICATION_FACTOR;
 
+pub use self::host::{HostKeys, HostRole};
 pub use self::issuer::Issuer;
 pub use self::tracker::poll_interval;
 pub(crate) use self::tracker::{CertificateHooks, Tracker};
 use crate::Authorizer;
+use crate::policy::Policy;
 use crate::records::{Changes, Class, JoinToken};
 use crate::service::{check_name, generate_token};
 
@@ -61,6 +65,23 @@ pub fn token_family(token: &str) -> Option<u64> {
     u64::from_str_radix(token.strip_prefix(JOIN_TOKEN_PREFIX)?.split_once('_')?.0, 16).ok()
 }
 
+fn token_id(token: &str) -> String {
+    format!("{:016x}", token_family(token).unwrap_or(0))
+}
+
+/// The host from which a request comes.
+fn source_of<T>(request: &Request<T>) -> &str {
+    let client = request.extensions().get::<ClientInfo>();
+    crate::call::host_of(client.map_or("", |client| &client.address))
+}
+
+fn check_name_not_revoked(policy: &Policy, name: &str) -> Result<(), Status> {
+    if policy.revoked.contains(&format!("user:{name}")) {
+        return Err(Status::unauthenticated(format!("user:{name} has been revoked")));
+    }
+    Ok(())
+}
+
 fn invalid(error: impl ToString) -> Status {
     Status::invalid_argument(error.to_string())
 }
@@ -74,6 +95,7 @@ fn with_subject<T>(
         "agent" => Kind::Agent,
         "controller" => Kind::Controller,
         "lb" => Kind::User,
+        _ if token.host.is_some() => return Err(invalid("this token is for `holdfast setup --join`")),
         _ => return Err(invalid("the kind must be agent, lb or controller")),
     };
     let hosts: Vec<&str> = token.hosts.iter().map(String::as_str).collect();
@@ -107,38 +129,130 @@ impl CertificatesService {
         })
     }
 
+    async fn required_issuer(&self) -> Result<Issuer, Status> {
+        self.issuer().await?.ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "node {} has no issuing key; set tls.ca_key",
+                self.core().node_id()
+            ))
+        })
+    }
+
+    /// Returns the record of a token that is still valid, whether or not it has been used.
+    fn find_token<'a>(&self, policy: &'a Policy, token: &str) -> Result<&'a JoinToken, Status> {
+        let secret = token.split('.').next().unwrap_or_default();
+        let found = policy.join_tokens.get(&token_id(token));
+        let refusal = match found.filter(|found| blake3::hash(secret.as_bytes()) == found.hash[..]) {
+            None => "is unknown, expired or revoked",
+            Some(found) if found.expires_wall_ms <= self.core().env().clock.wall_ms() => "has expired",
+            Some(found) if found.cluster != self.core().cluster_id().0 => "is older than a restore",
+            Some(found) => return Ok(found),
+        };
+        Err(Status::unauthenticated(format!("the join token {refusal}")))
+    }
+
+    /// Completes and stores a new token, and deletes those that have expired.
+    async fn store_token(&self, token: JoinToken, ttl_ms: u64) -> RpcResult<v1::CreateJoinTokenResponse> {
+        if ttl_ms > MAX_JOIN_TTL_MS {
+            return Err(invalid("a join token must expire within 30 days"));
+        }
+        let core = self.core();
+        let files = core
+            .tls()
+            .files()
+            .ok_or_else(|| Status::failed_precondition("this controller does not use TLS"))?;
+        let (id, secret) = generate_token(core.env(), JOIN_TOKEN_PREFIX);
+        let now_ms = core.env().clock.wall_ms();
+        let token = JoinToken {
+            hash: blake3::hash(secret.as_bytes()).as_bytes().to_vec(),
+            expires_wall_ms: now_ms + if ttl_ms == 0 { DEFAULT_JOIN_TTL_MS } else { ttl_ms },
+            cluster: core.cluster_id().0,
+            ..token
+        };
+        let call = crate::current()?;
+        let update = call.update(|grants| {
+            let expired = grants
+                .policy
+                .join_tokens
+                .iter()
+                .filter(|(_, old)| old.expires_wall_ms < now_ms);
+            let changes = expired
+                .map(|(id, _)| Class::JoinToken.key(0, id))
+                .fold(Changes::default(), Changes::with_delete);
+            Ok((changes.with_put(Class::JoinToken.key(0, &id), &token), ()))
+        });
+        update.await?;
+        Ok(Response::new(v1::CreateJoinTokenResponse {
+            secret: format!(
+                "{secret}.{}",
+                BASE64_URL_SAFE_NO_PAD.encode(files.authorities_pem())
+            ),
+            expires_wall_ms: token.expires_wall_ms,
+            id,
+        }))
+    }
+
+    /// Records the outcome of a join, which has no principal for the gate to audit.
+    fn audit_join<T>(&self, request: &Request<T>, method: &str, outcome: Result<String, &Status>) {
+        let mut record = AuditRecord {
+            principal: crate::principal::ANONYMOUS.to_owned(),
+            source: source_of(request).to_owned(),
+            method: format!("holdfast.v1.Certificates/{method}"),
+            ..AuditRecord::default()
+        };
+        match outcome {
+            Ok(target) => {
+                record.target = target;
+                record.set_outcome(AuditOutcome::Ok);
+            }
+            Err(status) if status.code() == tonic::Code::Unauthenticated => {
+                record.message = status.message().to_owned();
+                record.set_outcome(AuditOutcome::Denied);
+            }
+            Err(_) => return,
+        }
+        self.authorizer.audit(record);
+    }
+
+    fn contact(&self) -> v1::ClusterContact {
+        let core = self.core();
+        let map = core.map();
+        let controllers = map.members().map(|node| {
+            let id = NodeId(node.id);
+            v1::ControllerContact {
+                id: node.id,
+                name: node.name.clone(),
+                zone: node.zone.clone(),
+                client_address: node.client_address.clone(),
+                peer_address: node.peer_address.clone(),
+                reachable: id == core.node_id()
+                    || (core.raft().is_connected(id) && !core.raft().is_silent(id)),
+            }
+        });
+        v1::ClusterContact {
+            cluster_id: core.cluster_id().0,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            wall_ms: core.env().clock.wall_ms(),
+            controllers: controllers.collect(),
+        }
+    }
+
     async fn exchange(
         &self,
         request: &v1::JoinClusterRequest,
     ) -> Result<(JoinToken, v1::IssuedCertificate), Status> {
         let key = ProvenKey::from_request(&request.signing_request).map_err(invalid)?;
-        let issuer = self.issuer().await?.ok_or_else(|| {
-            Status::failed_precondition(format!(
-                "node {} has no issuing key; set tls.ca_key",
-                self.core().node_id()
-            ))
-        })?;
-        let secret = request.token.split('.').next().unwrap_or_default();
-        let family = token_family(secret).unwrap_or(0);
-        let id = &format!("{family:016x}");
+        let issuer = self.required_issuer().await?;
+        let family = token_family(&request.token).unwrap_or(0);
+        let id = &token_id(&request.token);
         let env = self.core().env();
-        let find = |policy: &crate::policy::Policy| {
-            let token = policy.join_tokens.get(id).filter(|token| {
-                blake3::hash(secret.as_bytes()) == token.hash[..]
-                    && env.clock.wall_ms() < token.expires_wall_ms
-                    && token.cluster == self.core().cluster_id().0
-                    && (token.used_by.is_empty() || token.used_by == key.bytes())
-            });
-            let token = token.ok_or_else(|| {
-                Status::unauthenticated("the join token is unknown, expired, used or older than a restore")
-            })?;
-            if policy.revoked.contains(&format!("user:{}", token.name)) {
-                return Err(Status::unauthenticated(format!(
-                    "user:{} has been revoked",
-                    token.name
-                )));
+        let find = |policy: &Policy| {
+            let token = self.find_token(policy, &request.token)?;
+            if !token.used_by.is_empty() && token.used_by != key.bytes() {
+                return Err(Status::unauthenticated("the join token has been used"));
             }
-            Ok(token.clone())
+            check_name_not_revoked(policy, &token.name)?;
+            Ok::<_, Status>(token.clone())
         };
         // Only the holder of a token may queue for a change of the policy.
         let store = self.authorizer.store();
@@ -165,6 +279,7 @@ impl CertificatesService {
             v1::IssuedCertificate {
                 certificate,
                 authorities: issuer.authorities().to_owned(),
+                cluster: Some(self.contact()),
             },
         ))
     }
@@ -202,9 +317,6 @@ impl v1::certificates_server::Certificates for CertificatesService {
         let request = request.into_inner();
         let core = self.core();
         check_name("process", &request.name)?;
-        if request.ttl_ms > MAX_JOIN_TTL_MS {
-            return Err(invalid("a join token must expire within 30 days"));
-        }
         if request.hosts.len() > MAX_HOSTS || (request.kind != "controller" && !request.hosts.is_empty()) {
             return Err(invalid(format!(
                 "only a controller has hosts, and at most {MAX_HOSTS}"
@@ -215,82 +327,58 @@ impl v1::certificates_server::Certificates for CertificatesService {
                 "join tokens need cluster version 14; upgrade all controllers",
             ));
         }
-        let files = core
-            .tls()
-            .files()
-            .ok_or_else(|| Status::failed_precondition("this controller does not use TLS"))?;
         if request.kind != "controller" && core.tls().config().peer_names.contains(&request.name) {
             return Err(invalid(
                 "the name is in tls.peer_names, so the certificate would be a controller's",
             ));
         }
-        let (id, secret) = generate_token(core.env(), JOIN_TOKEN_PREFIX);
-        let now_ms = core.env().clock.wall_ms();
         let token = JoinToken {
-            hash: blake3::hash(secret.as_bytes()).as_bytes().to_vec(),
-            expires_wall_ms: now_ms
-                + if request.ttl_ms == 0 {
-                    DEFAULT_JOIN_TTL_MS
-                } else {
-                    request.ttl_ms
-                },
             kind: request.kind,
             name: request.name,
             hosts: request.hosts,
-            used_by: Vec::new(),
-            cluster: core.cluster_id().0,
+            ..JoinToken::default()
         };
         with_subject(&token, |subject| subject.check())?;
-        let call = crate::current()?;
-        let update = call.update(|grants| {
-            let expired = grants
-                .policy
-                .join_tokens
-                .iter()
-                .filter(|(_, old)| old.expires_wall_ms < now_ms);
-            let changes = expired
-                .map(|(id, _)| Class::JoinToken.key(0, id))
-                .fold(Changes::default(), Changes::with_delete);
-            Ok((changes.with_put(Class::JoinToken.key(0, &id), &token), ()))
-        });
-        update.await?;
-        Ok(Response::new(v1::CreateJoinTokenResponse {
-            secret: format!(
-                "{secret}.{}",
-                BASE64_URL_SAFE_NO_PAD.encode(files.authorities_pem())
-            ),
-            expires_wall_ms: token.expires_wall_ms,
-            id,
-        }))
+        self.store_token(token, request.ttl_ms).await
     }
 
     async fn join(&self, request: Request<v1::JoinClusterRequest>) -> RpcResult<v1::IssuedCertificate> {
-        let address = request
-            .extensions()
-            .get::<ClientInfo>()
-            .map_or("", |client| &client.address);
-        let mut record = AuditRecord {
-            principal: crate::principal::ANONYMOUS.to_owned(),
-            source: crate::call::host_of(address).to_owned(),
-            method: "holdfast.v1.Certificates/Join".to_owned(),
-            ..AuditRecord::default()
-        };
-        match self.exchange(request.get_ref()).await {
-            Ok((token, issued)) => {
-                record.target = format!("{} {}", token.kind, token.name);
-                record.set_outcome(AuditOutcome::Ok);
-                self.authorizer.audit(record);
-                Ok(Response::new(issued))
-            }
-            Err(status) => {
-                if status.code() == tonic::Code::Unauthenticated {
-                    record.message = status.message().to_owned();
-                    record.set_outcome(AuditOutcome::Denied);
-                    self.authorizer.audit(record);
-                }
-                Err(status)
-            }
+        let joined = self.exchange(request.get_ref()).await;
+        let target = joined
+            .as_ref()
+            .map(|(token, _)| format!("{} {}", token.kind, token.name));
+        self.audit_join(&request, "Join", target);
+        Ok(Response::new(joined?.1))
+    }
+
+    async fn create_host_token(
+        &self,
+        request: Request<v1::CreateHostTokenRequest>,
+    ) -> RpcResult<v1::CreateJoinTokenResponse> {
+        if self.core().map().version() < HOST_TOKENS_SINCE {
+            return Err(Status::failed_precondition(
+                "host tokens need cluster version 15; upgrade all controllers",
+            ));
         }
+        let request = request.into_inner();
+        self.store_token(host::new_token(&request)?, request.ttl_ms).await
+    }
+
+    async fn join_host(&self, request: Request<v1::JoinHostRequest>) -> RpcResult<v1::JoinHostResponse> {
+        let host = request.get_ref();
+        let joined = self.admit_host(host, source_of(&request)).await;
+        if !host.dry_run || joined.is_err() {
+            let target = joined.as_ref().map(|joined| {
+                let roles: std::collections::BTreeSet<_> = joined.certificates.keys().collect();
+                format!(
+                    "host {}, roles {roles:?}, token {}",
+                    host.name,
+                    token_id(&host.token)
+                )
+            });
+            self.audit_join(&request, "JoinHost", target);
+        }
+        joined.map(Response::new)
     }
 
     async fn renew(&self, request: Request<v1::RenewCertificateRequest>) -> RpcResult<v1::IssuedCertificate> {
@@ -318,7 +406,10 @@ impl v1::certificates_server::Certificates for CertificatesService {
         let is_controller = old.is_controller(&core.tls().config().peer_names);
         self.tracker.record(&old, core.env().clock.now_ms());
         let Some(issuer) = self.issuer().await? else {
-            return Ok(Response::new(v1::IssuedCertificate::default()));
+            return Ok(Response::new(v1::IssuedCertificate {
+                cluster: Some(self.contact()),
+                ..Default::default()
+            }));
         };
         let mut certificate = String::new();
         if issuer.is_due(&old, now_ms) {
@@ -334,6 +425,7 @@ impl v1::certificates_server::Certificates for CertificatesService {
         Ok(Response::new(v1::IssuedCertificate {
             certificate,
             authorities: issuer.authorities().to_owned(),
+            cluster: Some(self.contact()),
         }))
     }
 }

@@ -1,4 +1,5 @@
-//! Reports access control that a plaintext peer port defeats: anyone who reaches that port can act as a controller.
+//! Reports open ports: a client port without access control, and a plaintext peer port, at which anyone can act as a
+//! controller.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -11,10 +12,35 @@ use crate::store::Store;
 
 pub(crate) struct PeerPortCheck(pub(crate) Weak<Store>);
 
+fn is_loopback(address: &str) -> bool {
+    let host = crate::call::host_of(address);
+    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+}
+
 impl Hooks for PeerPortCheck {
     fn report(&self, report: &mut NodeReport) {
         let enforces = |store: &Store| store.config().required || store.policy().enabled;
         report.enforces_auth = self.0.upgrade().is_some_and(|store| enforces(&store));
+    }
+
+    fn notices(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+        let Some(map) = self.0.upgrade().map(|store| store.core().map()) else {
+            return Vec::new();
+        };
+        let is_open = |id| {
+            let report = reports.get(&NodeId(id));
+            report.is_some_and(|report| !report.enforces_auth && !report.starting)
+        };
+        let open = map
+            .members()
+            .find(|node| is_open(node.id) && !is_loopback(&node.client_address));
+        let notice = open.map(|node| {
+            format!(
+                "authorization is off, so anyone who reaches {} can run commands on every host; see `holdfast auth enable`",
+                node.client_address
+            )
+        });
+        notice.into_iter().collect()
     }
 
     fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {

@@ -10,7 +10,7 @@ use holdfast_tls::Revocations;
 use machine::record::auth::Entry;
 use prost::{DecodeError, Message};
 
-pub use self::builtin::{ADMINS_GROUP, AGENTS_GROUP};
+pub use self::builtin::{ADMINS_GROUP, AGENTS_GROUP, LOAD_BALANCERS_GROUP};
 pub(crate) use self::builtin::{builtin_bindings, builtin_roles};
 pub use self::etcd::{EtcdPolicy, KeyAccess, ROOT};
 use crate::permission::{Permission, Resource, Verb, matches};
@@ -104,6 +104,12 @@ impl Policy {
     /// Whether any namespace has etcd's authentication turned on.
     pub(crate) fn has_etcd_auth(&self) -> bool {
         self.etcd.values().any(|etcd| etcd.settings.enabled)
+    }
+
+    /// Whether a certificate with this common name would have roles, or be an etcd user, because of that name.
+    pub(crate) fn knows_user(&self, name: &str) -> bool {
+        self.bindings.contains_key(&format!("user:{name}"))
+            || self.etcd.values().any(|etcd| etcd.users.contains_key(name))
     }
 
     /// The bindings that apply to a principal. Everyone has those of `anonymous`.

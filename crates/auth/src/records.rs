@@ -135,6 +135,18 @@ pub struct Token {
     pub roles: Vec<Binding>,
 }
 
+/// What a join token for whole hosts allows, and who has used it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HostToken {
+    #[prost(string, repeated, tag = "1")]
+    pub roles: Vec<String>,
+    #[prost(uint32, tag = "2")]
+    pub max_uses: u32,
+    /// By the host's name, a hash of its public keys.
+    #[prost(btree_map = "string, bytes", tag = "3")]
+    pub uses: std::collections::BTreeMap<String, Vec<u8>>,
+}
+
 /// A token that is exchanged for a certificate.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct JoinToken {
@@ -152,6 +164,9 @@ pub struct JoinToken {
     /// The public key for which it has been used. Empty until then.
     #[prost(bytes = "vec", tag = "6")]
     pub used_by: Vec<u8>,
+    /// Set for a host token, whose `name` may be empty.
+    #[prost(message, optional, tag = "8")]
+    pub host: Option<HostToken>,
     /// The cluster that created it. A restored one has another id, and cannot know whether it has been used.
     #[prost(uint64, tag = "7")]
     pub cluster: u64,

@@ -78,6 +78,7 @@ pub fn register(
         core: Arc::downgrade(core),
         shared: shared.clone(),
         snapshotter: snapshotter.clone(),
+        has_repository: !settings.repository.is_empty(),
     });
     registry.hooks(hooks.clone());
     registry.state_source(hooks);
@@ -118,6 +119,8 @@ struct Shared {
 }
 
 struct BackupHooks {
+    /// False also if a single node takes snapshots to its own disk.
+    has_repository: bool,
     core: Weak<Core>,
     shared: Arc<Shared>,
     snapshotter: Option<Arc<Snapshotter>>,
@@ -172,7 +175,13 @@ impl Hooks for BackupHooks {
     }
 
     fn notices(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
-        archiver::cluster_notices(reports)
+        let mut notices = archiver::cluster_notices(reports);
+        if !self.has_repository {
+            notices.push(
+                "nothing is backed up beyond the controllers' disks; set snapshots.repository".to_owned(),
+            );
+        }
+        notices
     }
 
     fn draining(&self) {

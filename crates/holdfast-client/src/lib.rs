@@ -76,6 +76,7 @@
 mod call;
 mod credentials;
 mod deprecated;
+mod endpoint_file;
 mod error;
 mod host;
 #[cfg(feature = "etcd")]
@@ -102,6 +103,7 @@ pub use call::stateful::EndpointFilter;
 pub use credentials::Credentials;
 #[allow(deprecated)]
 pub use deprecated::{Answers, unless_missing};
+pub use endpoint_file::read_endpoints;
 pub use error::{Denial, Error, ErrorKind, GUARD_DENIAL, chain, ignore_not_found};
 pub use holdfast_api::Backoff;
 pub use holdfast_api::id::{NodeId, PartitionId, ReplicaId, SnapshotJobId, SnapshotSetId};
@@ -184,6 +186,18 @@ impl Client {
         let pool = &self.inner.pool;
         let pool = EndpointPool::new(endpoints, pool.options().clone(), pool.credentials().clone())?;
         Ok(Client::from_pool(pool))
+    }
+
+    /// Returns a new client that also uses the endpoints in a file, one per line, and prefers them to its own. It reads the
+    /// file again each second, and ignores it while it is missing, or without TLS.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::with_endpoints`].
+    pub fn following(&self, file: &std::path::Path) -> Result<Client, Error> {
+        let pool = &self.inner.pool;
+        let pool = pool.with_endpoints(pool.names(), pool.options().clone())?;
+        Ok(Client::from_pool(pool.following(file)))
     }
 
     fn from_pool(pool: EndpointPool) -> Client {

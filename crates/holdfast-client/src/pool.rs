@@ -3,12 +3,14 @@
 //! failed is tried last until its cooldown ends.
 
 use crate::credentials::LoadedCredentials;
+use crate::endpoint_file::EndpointFile;
 use crate::error::{Error, ErrorKind, chain};
 use crate::pinning::{PinnedChannel, PinnedCluster};
 use crate::throttle::Throttle;
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
@@ -128,11 +130,15 @@ struct ConnectionState {
     cooldown_until: Option<Instant>,
     /// See [`EndpointPool::mark_rejected`].
     has_rejected: bool,
+    /// Whether the pool follows a file that lacks this endpoint.
+    is_unlisted: bool,
 }
 
 /// All endpoints of a client.
 pub(crate) struct EndpointPool {
-    members: Vec<PoolMember>,
+    /// Only grows, so that an index stays valid.
+    members: Mutex<Vec<Arc<PoolMember>>>,
+    file: Option<EndpointFile>,
     next: AtomicUsize,
     options: Options,
     credentials: LoadedCredentials,
@@ -168,14 +174,15 @@ impl EndpointPool {
             if credentials.has_token() {
                 credentials.check_private("a token", host_of(&member.endpoint))?;
             }
-            members.push(member);
+            members.push(Arc::new(member));
         }
         if members.is_empty() {
             return Err(Error::new(ErrorKind::Invalid, "Connect", "no endpoints given"));
         }
         Ok(EndpointPool {
             next: AtomicUsize::new(options.first % members.len()),
-            members,
+            members: Mutex::new(members),
+            file: None,
             options,
             credentials,
             pinned: PinnedCluster::default(),
@@ -195,6 +202,43 @@ impl EndpointPool {
         })
     }
 
+    /// Also uses the endpoints that a file lists at any time.
+    pub(crate) fn following(self, path: &Path) -> EndpointPool {
+        EndpointPool {
+            file: Some(EndpointFile::new(path)),
+            ..self
+        }
+    }
+
+    /// Returns all endpoints, after adding those that are new in the file.
+    fn members(&self) -> MutexGuard<'_, Vec<Arc<PoolMember>>> {
+        // Without TLS, a token may be sent only to the addresses that were checked.
+        let file = self.file.as_ref().filter(|_| self.credentials.tls.is_some());
+        let listed = file.and_then(EndpointFile::read_if_due);
+        let mut members = lock(&self.members);
+        let Some(listed) = listed else {
+            return members;
+        };
+        let mut names = Vec::new();
+        for new in listed
+            .iter()
+            .filter_map(|text| parse(text, &self.options, true).ok())
+        {
+            names.push(new.name.clone());
+            if members.iter().all(|member| member.name != new.name) {
+                members.push(Arc::new(new));
+            }
+        }
+        for member in members.iter() {
+            lock(&member.state).is_unlisted = !names.contains(&member.name);
+        }
+        members
+    }
+
+    fn member(&self, index: usize) -> Arc<PoolMember> {
+        lock(&self.members)[index].clone()
+    }
+
     pub(crate) fn options(&self) -> &Options {
         &self.options
     }
@@ -207,8 +251,9 @@ impl EndpointPool {
     /// call starts again.
     pub(crate) fn mark_rejected(&self, connection: &Connection) -> bool {
         self.mark_failed(connection, true);
-        lock(&self.members[connection.index].state).has_rejected = true;
-        let states = || self.members.iter().map(|member| lock(&member.state));
+        let members = self.members();
+        lock(&members[connection.index].state).has_rejected = true;
+        let states = || members.iter().map(|member| lock(&member.state));
         let is_unanimous = states().all(|state| state.has_rejected);
         if is_unanimous {
             states().for_each(|mut state| state.has_rejected = false);
@@ -224,18 +269,21 @@ impl EndpointPool {
     /// Fails if sending a password to any endpoint would expose it on the network.
     #[cfg(feature = "etcd")]
     pub(crate) fn check_private(&self) -> Result<(), Error> {
-        let mut hosts = self.members.iter().map(|member| host_of(&member.endpoint));
+        let members = self.members();
+        let mut hosts = members.iter().map(|member| host_of(&member.endpoint));
         hosts.try_for_each(|host| self.credentials.check_private("a password", host))
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
-        self.members.iter().map(|member| member.name.clone()).collect()
+        let mut members = self.members().clone();
+        members.sort_by_cached_key(|member| lock(&member.state).is_unlisted);
+        members.iter().map(|member| member.name.clone()).collect()
     }
 
     /// Returns the number of endpoints.
     #[cfg(feature = "etcd")]
     pub(crate) fn count(&self) -> usize {
-        self.members.len()
+        self.members().len()
     }
 
     /// Returns a connection, trying endpoints in their cooldown last. If none accepts a connection before the
@@ -255,7 +303,7 @@ impl EndpointPool {
                     text
                 }
             };
-            tried.push(format!("{} {text}", self.members[index].name));
+            tried.push(format!("{} {text}", self.member(index).name));
         }
         let message = format!("no controller could be reached: {}", tried.join("; "));
         Err(Error::new(kind, operation, message))
@@ -263,7 +311,7 @@ impl EndpointPool {
 
     /// Returns a new connection to the first endpoint, which is neither pooled nor pinned to a cluster.
     pub(crate) async fn connect_first(&self, deadline: Instant) -> Result<Channel, Error> {
-        let member = &self.members[0];
+        let member = &self.member(0);
         let (kind, text) = match self.dial_until(member, deadline).await {
             Ok(channel) => return Ok(channel),
             Err(ConnectError::Rejected(text)) => (ErrorKind::Denied, text),
@@ -275,7 +323,7 @@ impl EndpointPool {
     /// Starts the endpoint's cooldown and moves on to the next endpoint. If `broken`, also drops the
     /// connection.
     pub(crate) fn mark_failed(&self, connection: &Connection, broken: bool) {
-        let member = &self.members[connection.index];
+        let member = self.member(connection.index);
         let mut state = lock(&member.state);
         if state.generation == connection.generation {
             state.cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
@@ -283,8 +331,7 @@ impl EndpointPool {
                 state.channel = None;
             }
         }
-        self.next
-            .store((connection.index + 1) % self.members.len(), Ordering::Relaxed);
+        self.next.store(connection.index + 1, Ordering::Relaxed);
     }
 
     async fn dial_until(&self, member: &PoolMember, deadline: Instant) -> Result<Channel, ConnectError> {
@@ -309,28 +356,29 @@ impl EndpointPool {
     }
 
     fn order(&self) -> Vec<usize> {
-        let count = self.members.len();
+        let members = self.members();
+        let count = members.len();
         let start = self.next.load(Ordering::Relaxed) % count;
         let now = Instant::now();
-        let rotation = (0..count).map(|step| (start + step) % count);
-        let (cooling_down, good): (Vec<usize>, Vec<usize>) = rotation.partition(|index| {
-            lock(&self.members[*index].state)
-                .cooldown_until
-                .is_some_and(|until| until > now)
+        let mut order: Vec<usize> = (0..count).map(|step| (start + step) % count).collect();
+        order.sort_by_cached_key(|index| {
+            let state = lock(&members[*index].state);
+            let is_cooling_down = state.cooldown_until.is_some_and(|until| until > now);
+            (is_cooling_down, state.is_unlisted)
         });
-        good.into_iter().chain(cooling_down).collect()
+        order
     }
 
     fn advance(&self, used: usize) {
         let next = match self.options.spread {
             Spread::Sticky => used,
-            Spread::RoundRobin => (used + 1) % self.members.len(),
+            Spread::RoundRobin => used + 1,
         };
         self.next.store(next, Ordering::Relaxed);
     }
 
     async fn connect(&self, index: usize, deadline: Instant) -> Result<Connection, ConnectError> {
-        let member = &self.members[index];
+        let member = &self.member(index);
         let identity = self.credentials.identity(TOKEN_RELOAD_INTERVAL);
         {
             let state = lock(&member.state);
@@ -368,7 +416,7 @@ impl EndpointPool {
     }
 }
 
-fn lock(state: &Mutex<ConnectionState>) -> std::sync::MutexGuard<'_, ConnectionState> {
+pub(crate) fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
     state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
@@ -457,7 +505,7 @@ mod tests {
     async fn failed_endpoints_come_last() {
         let route = pool(&["a:1", "b:1", "c:1"]).expect("valid endpoints");
         assert_eq!(route.order(), [0, 1, 2]);
-        lock(&route.members[0].state).cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
+        lock(&route.members()[0].state).cooldown_until = Some(Instant::now() + FAILURE_COOLDOWN);
         assert_eq!(route.order(), [1, 2, 0]);
         route.advance(2);
         assert_eq!(route.order(), [2, 1, 0]);

@@ -109,6 +109,10 @@ pub enum Format {
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Make this host part of a secure cluster, or remove it
+    Setup(command::setup::Args),
+    /// Check a host that was set up, its cluster and the recipes' prerequisites
+    Doctor(command::doctor::Args),
     /// Run a controller
     Serve(Box<command::serve::Args>),
     /// Initialize the data directory of a new cluster's first controller

@@ -11,6 +11,7 @@ pub mod context;
 mod daemon;
 pub mod debug;
 pub mod dev;
+pub mod doctor;
 pub mod entity;
 pub mod guard;
 pub mod host;
@@ -32,6 +33,7 @@ pub mod restore;
 pub mod secret;
 pub mod serve;
 pub mod service;
+pub mod setup;
 mod signals;
 pub mod site;
 pub mod snapshot;
@@ -87,6 +89,8 @@ pub fn run(args: Args) -> Result {
     }
     match args.command {
         Command::Serve(args) => serve::run(&args),
+        Command::Setup(args) => on_one_thread(setup::run(args, &global, output))?,
+        Command::Doctor(_) => on_one_thread(doctor::run(&output))?,
         Command::Init(args) => init::run(&args, &output),
         Command::Dev(args) => on_one_thread(dev::run(args))?,
         Command::Config(args) => config::run(args, &output),

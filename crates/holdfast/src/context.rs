@@ -10,6 +10,9 @@
 //! key = "/home/ann/prod/ann.key"
 //! ```
 
+mod bundle;
+
+pub use self::bundle::Bundle;
 use crate::config::variables;
 use crate::failure::{Failure, Result};
 use holdfast_client::Credentials;

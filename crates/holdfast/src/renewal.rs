@@ -6,12 +6,13 @@
 use crate::context::Context;
 use auth::certificates::{Issuer, poll_interval};
 use env::Env;
-use holdfast_client::{Client, Credentials, ErrorKind, Options, v1};
+use holdfast_client::{Client, Credentials, ErrorKind, Options, read_endpoints, v1};
 use holdfast_tls::{Certificate, TlsFiles};
 use node::config::TlsConfig;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use types::limits::REPLICATION_FACTOR;
 
 /// The first line of a CA file that follows the controllers'. Any other CA file is the operator's.
 const MANAGED: &str = "# Holdfast keeps this file equal to the CA bundle of the controllers.\n";
@@ -19,6 +20,8 @@ const MANAGED: &str = "# Holdfast keeps this file equal to the CA bundle of the 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before the next attempt after a failure, unless the poll interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time between polls while too few controllers are known.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -32,6 +35,16 @@ pub struct Renewal {
     issuing: Option<TlsConfig>,
     /// The index of the endpoint to ask first.
     first: usize,
+    /// The file in which it keeps the client addresses of the controllers.
+    controllers_file: Option<PathBuf>,
+}
+
+/// The flag of the daemons that can follow the set of controllers.
+#[derive(clap::Args, Debug)]
+pub struct Following {
+    /// Keep the controllers' advertised addresses in this file, and prefer them to --endpoints; needs --cert
+    #[arg(long, requires = "client_cert", value_name = "FILE")]
+    pub controllers_file: Option<PathBuf>,
 }
 
 /// Whether a CA file follows the controllers'.
@@ -39,13 +52,40 @@ pub fn is_managed(ca: &Path) -> bool {
     std::fs::read_to_string(ca).is_ok_and(|text| text.starts_with(MANAGED))
 }
 
+/// The content of a CA file that follows the controllers'.
+pub fn managed_authorities(authorities: &str) -> String {
+    format!("{MANAGED}{authorities}")
+}
+
 /// Writes a CA file that follows the controllers', unless it is up to date.
 pub fn write_authorities(ca: &Path, authorities: &str) -> Result<(), pki::Error> {
-    let text = format!("{MANAGED}{authorities}");
+    let text = managed_authorities(authorities);
     if std::fs::read_to_string(ca).is_ok_and(|old| old == text) {
         return Ok(());
     }
     pki::write_atomically(ca, &text, 0o644)
+}
+
+/// The client addresses of a cluster's controllers, the reachable ones first.
+pub fn client_addresses(cluster: &v1::ClusterContact) -> Vec<String> {
+    let mut controllers: Vec<_> = cluster.controllers.iter().collect();
+    controllers.retain(|controller| !controller.client_address.is_empty());
+    controllers.sort_by_key(|controller| !controller.reachable);
+    controllers
+        .iter()
+        .map(|controller| controller.client_address.clone())
+        .collect()
+}
+
+/// A failure must not hold up a renewal.
+fn write_controllers(file: &Path, cluster: &v1::ClusterContact) {
+    let addresses = client_addresses(cluster);
+    if !addresses.is_empty()
+        && addresses != read_endpoints(file)
+        && let Err(error) = pki::write_atomically(file, &(addresses.join("\n") + "\n"), 0o644)
+    {
+        tracing::warn!(%error, "failed to record the controllers");
+    }
 }
 
 /// A client of one controller that presents no certificate, since an expired one would fail the handshake.
@@ -71,16 +111,23 @@ pub fn anonymous_client(
 
 impl Renewal {
     /// Starts the renewal of an agent, a load balancer or a webhook, if it has a client certificate.
-    pub fn spawn_for(connection: &Context) {
+    pub fn spawn_for(connection: &Context, controllers_file: Option<PathBuf>) {
         let Some((cert, key)) = connection.cert.clone().zip(connection.key.clone()) else {
             return;
         };
-        let endpoints = connection.endpoints.clone();
+        let configured = connection.endpoints.clone();
+        let file = controllers_file.clone();
+        let endpoints = move || {
+            let mut endpoints = file.as_deref().map(read_endpoints).unwrap_or_default();
+            endpoints.retain(|endpoint| !configured.contains(endpoint));
+            [configured.clone(), endpoints].concat()
+        };
         let renewal = Renewal {
             ca: connection.cacert.clone(),
             cert,
             key,
-            endpoints: Box::new(move || endpoints.clone()),
+            endpoints: Box::new(endpoints),
+            controllers_file,
             issuing: None,
             first: 0,
         };
@@ -97,6 +144,7 @@ impl Renewal {
             cert: config.cert.clone()?,
             key: config.key.clone()?,
             endpoints: Box::new(endpoints),
+            controllers_file: None,
             issuing: config.ca_key.is_some().then(|| config.clone()),
             first: 0,
         })
@@ -139,6 +187,11 @@ impl Renewal {
             None => self.ask(&current, &request).await?,
         };
         if renewed.is_empty() {
+            // A cluster that is being set up soon gains the controllers that this process needs to survive a failure.
+            let known = self.controllers_file.as_deref().map(read_endpoints);
+            if known.is_some_and(|known| known.len() < REPLICATION_FACTOR) {
+                return Ok(DISCOVERY_INTERVAL);
+            }
             return Ok(poll_interval(&current));
         }
         if self.cert == self.key {
@@ -168,6 +221,10 @@ impl Renewal {
                 }
                 response => response,
             };
+            let cluster = response.as_ref().ok().and_then(|issued| issued.cluster.as_ref());
+            if let Some((file, cluster)) = self.controllers_file.as_deref().zip(cluster) {
+                write_controllers(file, cluster);
+            }
             match response {
                 Ok(issued) if issued.authorities.is_empty() => {}
                 Ok(issued) => {

@@ -30,6 +30,8 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
     /// Controller addresses, as `host:port`. One is enough; more provide failover.
     pub controllers: Vec<String>,
+    /// A file with further controllers. See [`Client::following`].
+    pub controllers_file: Option<PathBuf>,
     /// TLS files and token for the connections to controllers. They need `read` and `report` on the service.
     pub credentials: Credentials,
     /// Private directory for the endpoint cache, which lets the load balancer serve before any controller
@@ -122,6 +124,10 @@ impl Config {
             ..Options::default()
         };
         Client::with_credentials(&self.controllers, options, self.credentials.clone())
+            .and_then(|client| match &self.controllers_file {
+                Some(file) => client.following(file),
+                None => Ok(client),
+            })
             .map_err(|error| invalid("controllers", error.message))
     }
 }
@@ -139,6 +145,7 @@ mod tests {
             dns: None,
             tls: None,
             controllers: vec!["127.0.0.1:2379".to_owned()],
+            controllers_file: None,
             credentials: Credentials::default(),
             data_dir: PathBuf::new(),
             zone: String::new(),

@@ -61,6 +61,8 @@ const ACCEPT_GRACE_PERIOD: Duration = Duration::from_millis(10);
 const GOAWAY_DELAY: Duration = Duration::from_millis(250);
 /// The methods with which a client obtains a certificate.
 const ENROLMENT_PATH: &str = "/holdfast.v1.Certificates/";
+/// What `tls.private_metrics` reserves for clients with a certificate.
+const INTERNAL_PATHS: [&str; 2] = ["/metrics", "/grpc.reflection."];
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests. Dropping the future
 /// closes the remaining connections.
@@ -96,7 +98,9 @@ pub(crate) async fn serve<S>(
         let draining = draining.clone();
         executor.execute(async move {
             if let Some(accepted) = acceptor.accept(connection).await {
-                serve_connection(accepted, service, http, draining).await;
+                let hides_internals = acceptor.node.config().private_metrics == Some(true)
+                    && accepted.client.certificate.is_none();
+                serve_connection(accepted, hides_internals, service, http, draining).await;
             }
         });
     };
@@ -125,6 +129,7 @@ pub(crate) async fn serve<S>(
 
 async fn serve_connection<S>(
     accepted: Accepted,
+    hides_internals: bool,
     service: S,
     http: http2::Builder<Executor>,
     draining: CancellationToken,
@@ -140,7 +145,9 @@ async fn serve_connection<S>(
     } = accepted;
     let closing = client.closing.clone();
     let handler = service_fn(move |mut request: Request<_>| {
-        if is_enrolling && !request.uri().path().starts_with(ENROLMENT_PATH) {
+        let path = request.uri().path();
+        let is_hidden = hides_internals && INTERNAL_PATHS.iter().any(|prefix| path.starts_with(prefix));
+        if is_hidden || (is_enrolling && !path.starts_with(ENROLMENT_PATH)) {
             return Either::Left(std::future::ready(Ok(certificate_required())));
         }
         request.extensions_mut().insert(client.clone());

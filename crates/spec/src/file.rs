@@ -56,6 +56,7 @@ pub const COMPONENT_FIELDS: [&str; 9] = [
 pub struct File {
     pub name: Option<String>,
     pub namespace: Option<String>,
+    pub generate_secrets: Option<Vec<String>>,
     pub external: Option<bool>,
     pub restore_from: Option<String>,
     pub restore_to: Option<RestoreTime>,

@@ -61,6 +61,8 @@ pub struct Definition {
     /// Whether the file names the namespace.
     pub has_namespace: bool,
     pub name: String,
+    /// The secrets that `service apply` creates with random values if they are missing.
+    pub generate_secrets: Vec<String>,
     /// Omitted fields are zero or empty. See [`with_defaults`].
     pub spec: v1::Spec,
 }
@@ -209,10 +211,18 @@ fn definition(mut file: File) -> Result<Definition, FieldError> {
     if let Some((field, _)) = only_in_components.iter().find(|(_, is_set)| *is_set) {
         return Err(FieldError::new(field, "applies only under [components.NAME]"));
     }
+    let generate_secrets = file.generate_secrets.take().unwrap_or_default();
     let spec = file.into_spec()?;
+    let machine = to_machine(&spec);
+    let is_unused = |name: &&String| machine.secrets().all(|secret| secret.name != **name);
+    if let Some(unused) = generate_secrets.iter().find(is_unused) {
+        let text = format!("the service does not use a secret named {unused:?}");
+        return Err(FieldError::new("generate_secrets", text));
+    }
     Ok(Definition {
         namespace,
         has_namespace,
+        generate_secrets,
         name,
         spec,
     })

@@ -44,6 +44,9 @@ pub struct Manifest {
     pub description: String,
     #[serde(default)]
     pub parameters: BTreeMap<String, Parameter>,
+    /// What a host needs, each with a shell command that succeeds if it has that. `holdfast doctor` runs them.
+    #[serde(default, skip_serializing)]
+    pub prerequisites: BTreeMap<String, String>,
     #[serde(skip_serializing)]
     pub test: Option<Test>,
     #[serde(rename = "components", skip_serializing)]

@@ -73,7 +73,7 @@ fn reference_examples_have_every_field() {
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
     // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
     // `data_version`, `drill_every`, `host_names`, `position_survives_restart`, `quota` and `task`, so they are in comments
-    // too. The others are deprecated.
+    // too. `generate_secrets` is not part of a specification. The others are deprecated.
     assert_eq!(
         omitted,
         [
@@ -85,6 +85,7 @@ fn reference_examples_have_every_field() {
             "drill_every",
             "exec",
             "gate",
+            "generate_secrets",
             "host_names",
             "max_backlog",
             "min_healthy_time",

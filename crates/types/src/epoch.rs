@@ -196,6 +196,9 @@ pub const MANAGED_SERVICES_SINCE: ClusterVersion = ClusterVersion(15);
 /// The first version in which entities have signals, patches, keys that survive a restore, and a history of invocations.
 pub const SIGNALS_SINCE: ClusterVersion = ClusterVersion(15);
 
+/// Join tokens for whole hosts, and the built-in binding of their load balancers.
+pub const HOST_TOKENS_SINCE: ClusterVersion = ClusterVersion(15);
+
 #[cfg(test)]
 mod tests {
     use super::*;

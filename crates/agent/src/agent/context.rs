@@ -158,7 +158,7 @@ impl<'a> ContextBuilder<'a> {
         let user = if is_container || sandbox.is_some() {
             String::new()
         } else {
-            launch.user
+            crate::exec::user::or_default(&launch.user).to_owned()
         };
         let docker = self
             .host

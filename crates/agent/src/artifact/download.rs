@@ -180,6 +180,7 @@ async fn open_file(url: &Url) -> Result<(Source, u64), AttemptError> {
         return Err(failed("it is not a regular file"));
     }
     let file = File::open(&path).await.map_err(open_error)?;
+    crate::exec::user::check_readable(&file).map_err(open_error)?;
     Ok((Source::File(file), metadata.len()))
 }
 

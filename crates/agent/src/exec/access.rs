@@ -61,7 +61,7 @@ impl InstanceAccess for ExecDriver {
             None,
             Vec::new(),
         );
-        if let Some(user) = user::lookup(&command.user)? {
+        if let Some(user) = user::lookup(user::or_default(&command.user))? {
             user.apply(process.as_std_mut());
         }
         let run = async {

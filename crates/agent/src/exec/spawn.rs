@@ -25,7 +25,7 @@ pub fn spawn(
     let home = Path::new(&request.home);
     let log = log::open(home).and_then(|log| Ok((log.try_clone()?, log)));
     let (out, err) = log.map_err(|error| format!("cannot open the instance's log: {error}"))?;
-    let user = user::lookup(&request.user)?;
+    let user = user::lookup(user::or_default(&request.user))?;
     if let Some(user) = &user {
         // Programs reopen their log as `/dev/stdout`.
         let owned = [&home.join("log"), Path::new(&request.data)];

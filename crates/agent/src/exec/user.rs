@@ -1,5 +1,7 @@
 //! The operating system user that an instance, its probes and its hooks run as.
 
+mod restriction;
+
 use std::ffi::CString;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -7,6 +9,8 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::unistd::{self, Gid, Uid};
+
+pub use self::restriction::{UserRestriction, check_readable, or_default};
 
 /// A user of this host, with its groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +34,7 @@ pub fn lookup(text: &str) -> Result<Option<User>, String> {
     if !Uid::effective().is_root() && (user.uid, user.gid) != (Uid::effective(), Gid::effective()) {
         return Err(format!("cannot run as user {text:?}: the agent is not root"));
     }
+    restriction::check(&user).map_err(|reason| format!("cannot run as user {text:?}: {reason}"))?;
     Ok(Some(user))
 }
 

@@ -46,5 +46,9 @@ pub fn client(config: &Config, env: &Env) -> Result<Client, holdfast_client::Err
         env: Some(Arc::new(EnvDialer(env.clone()))),
         ..Options::default()
     };
-    Client::with_credentials(&config.controllers, options, config.credentials.clone())
+    let client = Client::with_credentials(&config.controllers, options, config.credentials.clone())?;
+    match &config.controllers_file {
+        Some(file) => client.following(file),
+        None => Ok(client),
+    }
 }

@@ -26,9 +26,23 @@ impl Issuer {
         }))
     }
 
+    /// An issuer with the default settings, for a cluster whose first controller does not run yet.
+    pub fn new(authority: Authority) -> Issuer {
+        Issuer {
+            authority,
+            lifetime: TlsConfig::default().lifetime(),
+            peer_names: Vec::new(),
+        }
+    }
+
     /// The CA bundle, in PEM.
     pub fn authorities(&self) -> &str {
         self.authority.cert()
+    }
+
+    /// The issuing key, in PEM.
+    pub(super) fn key(&self) -> &str {
+        self.authority.key()
     }
 
     /// The kind of a certificate that may be renewed. One that a renewal would alter is left to the tool that issued it.

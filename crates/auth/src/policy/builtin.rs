@@ -8,6 +8,8 @@ use crate::records::{Binding, Role, Rule};
 pub const ADMINS_GROUP: &str = "holdfast:admins";
 /// The certificate organization that has the role `agent`.
 pub const AGENTS_GROUP: &str = "holdfast:agents";
+/// The certificate organization that has the role `holdfast:load-balancer`.
+pub const LOAD_BALANCERS_GROUP: &str = "holdfast:load-balancers";
 
 fn rule(verbs: &str, resources: &str) -> Rule {
     let list = |names: &str| names.split(' ').map(str::to_owned).collect();
@@ -48,11 +50,15 @@ pub(crate) fn builtin_roles() -> BTreeMap<String, Role> {
 }
 
 pub(crate) fn builtin_bindings() -> impl Iterator<Item = Binding> {
-    [(ADMINS_GROUP, "admin"), (AGENTS_GROUP, "agent")]
-        .into_iter()
-        .map(|(group, role)| Binding {
-            subject: format!("group:{group}"),
-            role: role.to_owned(),
-            ..Binding::default()
-        })
+    [
+        (ADMINS_GROUP, "admin"),
+        (AGENTS_GROUP, "agent"),
+        (LOAD_BALANCERS_GROUP, "holdfast:load-balancer"),
+    ]
+    .into_iter()
+    .map(|(group, role)| Binding {
+        subject: format!("group:{group}"),
+        role: role.to_owned(),
+        ..Binding::default()
+    })
 }

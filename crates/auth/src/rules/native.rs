@@ -383,7 +383,9 @@ fn certificates() -> Vec<Rule> {
     // Their callers have no valid certificate yet, and a controller must be renewed without a current policy.
     vec![
         change!("CreateJoinToken", CreateJoinTokenRequest, Write Access, |r| "{} {}, hosts {:?}", r.kind, r.name, r.hosts),
+        change!("CreateHostToken", CreateHostTokenRequest, Write Access, |r| "roles {:?}, name {:?}, {} uses", r.roles, r.name, r.uses),
         Rule::public("Join"),
+        Rule::public("JoinHost"),
         Rule::public("Renew"),
     ]
 }

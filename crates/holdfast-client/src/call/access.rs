@@ -153,6 +153,25 @@ impl Client {
         read!(self, "Certificates.Join", join, request)
     }
 
+    /// Creates a token with which `holdfast setup` joins hosts. Not idempotent: a retry can leave a second one.
+    pub async fn create_host_token(
+        &self,
+        request: v1::CreateHostTokenRequest,
+    ) -> Result<v1::CreateJoinTokenResponse, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(self, "Certificates.CreateHostToken", create_host_token, request)
+    }
+
+    /// Exchanges a use of a host token for the host's credentials. Idempotent for one name and its keys.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the token is unknown, expired or used up; `Refused` if the name is taken.
+    pub async fn join_host(&self, request: v1::JoinHostRequest) -> Result<v1::JoinHostResponse, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(self, "Certificates.JoinHost", join_host, request)
+    }
+
     /// Reports a process's certificate, and returns its renewal if one is due. Idempotent.
     pub async fn renew_certificate(
         &self,

@@ -6,7 +6,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     (
         "Run Holdfast",
         &[
-            "dev", "init", "serve", "config", "agent", "lb", "operator", "webhook",
+            "dev", "setup", "init", "serve", "config", "agent", "lb", "operator", "webhook",
         ],
     ),
     (
@@ -39,7 +39,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Back up and recover", &["snapshot", "restore", "recover"]),
     ("Control access", &["tls", "auth", "audit", "context"]),
-    ("Get help", &["debug", "completions"]),
+    ("Get help", &["doctor", "debug", "completions"]),
 ];
 
 pub(super) fn group_commands(command: Command) -> Command {

@@ -6,6 +6,7 @@ use super::daemon::{Logs, host_name, until_signal};
 use super::monitoring::serve_during;
 use crate::args::{Global, bytes, label};
 use crate::failure::{Failure, Result};
+use crate::renewal::{Following, Renewal};
 use cluster::KubernetesArgs;
 use env::Env;
 use spec::units::cpus;
@@ -79,6 +80,12 @@ pub struct Args {
     /// A file or directory within which containers may mount what their services ask for; may be repeated
     #[arg(long = "allow-mount", requires = "docker", value_name = "PATH")]
     pub allowed_mounts: Vec<PathBuf>,
+    /// Run services that name no `user` as this one, and refuse root and other privileged users [default: the agent's user]
+    #[arg(long, value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub instance_user: Option<String>,
+    /// A privileged user that services may name nevertheless; root, like --docker, allows all; may be repeated
+    #[arg(long = "allow-user", requires = "instance_user", value_name = "USER")]
+    pub allowed_users: Vec<String>,
     /// Refuse `holdfast instance exec` on this host
     #[arg(long, env = "HOLDFAST_AGENT_NO_EXEC")]
     pub no_exec: bool,
@@ -94,6 +101,8 @@ pub struct Args {
     /// Enforce the leases in the working directory, instead of running an agent
     #[arg(long, hide = true)]
     pub watchdog: bool,
+    #[command(flatten)]
+    following: Following,
     #[command(flatten)]
     cluster: KubernetesArgs,
     #[command(flatten)]
@@ -148,7 +157,16 @@ pub async fn run(args: Args, global: Global) -> Result {
         return ended.map_err(|error| Failure::failed(format!("the watchdog has failed: {error}")));
     }
     let connection = global.daemon_connection()?;
-    crate::renewal::Renewal::spawn_for(&connection);
+    Renewal::spawn_for(&connection, args.following.controllers_file.clone());
+    if let Some(default) = args.instance_user {
+        let mut allowed = args.allowed_users;
+        // A container can have root's access to the host anyway, and its files belong to any user.
+        allowed.extend(args.docker.as_ref().map(|_| "root".to_owned()));
+        let restriction = agent::UserRestriction { default, allowed };
+        restriction
+            .enforce()
+            .map_err(|error| Failure::usage(format!("--instance-user: {error}")))?;
+    }
     let preemptible = args
         .preemptible
         .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
@@ -174,6 +192,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         data_dir: args.data_dir,
         credentials: connection.credentials(),
         controllers: connection.endpoints,
+        controllers_file: args.following.controllers_file,
         address: args.address,
         ports: args.ports,
         drivers: args.drivers.into_iter().collect(),

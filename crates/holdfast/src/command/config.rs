@@ -195,7 +195,8 @@ const COMMENTS: &[(&str, &str)] = &[
         "[tls]",
         "Setting ca, cert and key to PEM files makes the client and peer ports require TLS. The keys client, peer\n\
      and http select a mode for one port: off, allow, prefer, require or mutual. peer_names lists common names\n\
-     that count as controllers. With ca_key, certificates renew themselves for lifetime_ms.",
+     that count as controllers. With ca_key, certificates renew themselves for lifetime_ms. With\n\
+     private_metrics = true, /metrics and gRPC reflection need a client certificate.",
     ),
     (
         "[cluster]",

@@ -1,9 +1,9 @@
-//! `holdfast context`: set, use, list, show, delete, env.
+//! `holdfast context`: set, import, use, list, show, delete, env.
 
 use crate::args::Global;
 use crate::config::variables;
 use crate::connection::TOKEN_VARIABLE;
-use crate::context::{Context, ContextFile, Contexts, TOKEN_PREFIX};
+use crate::context::{Bundle, Context, ContextFile, Contexts, TOKEN_PREFIX};
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell};
 use clap::Subcommand;
@@ -55,6 +55,17 @@ are stored by their absolute paths, so they can be renewed in place.")]
         /// Also make it the current context
         #[arg(long = "use")]
         make_current: bool,
+    },
+    /// Store the output of `holdfast setup --admin`, from standard input, as a new context, and select it
+    #[command(after_help = "\
+Examples:
+  ssh root@10.0.0.1 holdfast setup --admin ann | holdfast context import prod
+
+The certificate and its key go to a directory with the context's name, beside the file of contexts.")]
+    Import {
+        /// Context name
+        #[arg(value_parser = context_name)]
+        name: String,
     },
     /// Select the context of later commands
     #[command(after_help = "\
@@ -171,6 +182,11 @@ pub fn run(args: Args, global: &Global, output: &Output) -> Result {
             token_stdin,
             make_current,
         } => set(&file, &name, changes(global, token_stdin)?, make_current, output),
+        Command::Import { name } => {
+            Bundle::read(std::io::stdin())?.store(&file, &name)?;
+            warn_if_overridden();
+            output.done(&json!({ "current": name }), format!("context {name} is current"))
+        }
         Command::Use { name, none: _ } => {
             file.update(|all| {
                 name.as_deref().map(|name| all.get(name)).transpose()?;

@@ -4,6 +4,7 @@ use super::daemon::{Logs, host_name, until_signal};
 use super::monitoring::serve_during;
 use crate::args::Global;
 use crate::failure::{Failure, Result};
+use crate::renewal::{Following, Renewal};
 use env::Env;
 use holdfast_client::ServiceName;
 use std::path::{Path, PathBuf};
@@ -85,6 +86,8 @@ pub struct Args {
     #[arg(long)]
     pub name: Option<String>,
     #[command(flatten)]
+    following: Following,
+    #[command(flatten)]
     logs: Logs,
 }
 
@@ -98,7 +101,7 @@ fn name_of(data_dir: &Path) -> Result<String> {
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
-    crate::renewal::Renewal::spawn_for(&connection);
+    Renewal::spawn_for(&connection, args.following.controllers_file.clone());
     let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
     let (namespace, service) = args
         .service
@@ -117,6 +120,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         }),
         credentials: connection.credentials(),
         controllers: connection.endpoints,
+        controllers_file: args.following.controllers_file,
         data_dir: args.data_dir,
         zone: args.zone,
         name,

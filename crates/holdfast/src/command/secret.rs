@@ -24,7 +24,7 @@ A service file refers to a secret of its namespace:
   DB_PASSWORD = \"db-password\"                        the variable holds the value
   TLS_KEY_FILE = { name = \"tls-key\", file = true }   the variable holds the path of a file
 
-No command shows a value. The controllers need `auth.keyring`.")]
+No command shows a stored value. The controllers need `auth.keyring`.")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Command>,
@@ -47,9 +47,12 @@ users could see. Setting the current value again changes nothing.")]
         /// Use the exact content of this file
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
-        /// Use about 40 random letters and digits, which only instances can read
+        /// Use about 40 random letters and digits, which only instances can read unless you add --show
         #[arg(long, conflicts_with = "file")]
         generate: bool,
+        /// Print only the generated value, which no command shows later
+        #[arg(long, requires = "generate")]
+        show: bool,
         /// Catches a value, which the parser would otherwise repeat in its error
         #[arg(hide = true)]
         value: Vec<String>,
@@ -95,6 +98,13 @@ struct List {
 }
 
 #[derive(Serialize)]
+struct Generated<'a> {
+    #[serde(flatten)]
+    stored: v1::Secret,
+    value: &'a str,
+}
+
+#[derive(Serialize)]
 struct Deleted<'a> {
     namespace: &'a str,
     name: &'a str,
@@ -117,6 +127,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             secret,
             file,
             generate,
+            show,
             ..
         } => {
             let value = if generate {
@@ -125,7 +136,19 @@ pub async fn run(session: Session, args: Args) -> Result {
                 read_value(file)?
             };
             let (namespace, name) = split(&secret);
-            let stored = session.call(cluster.set_secret(namespace, name, value)).await?;
+            let stored = session
+                .call(cluster.set_secret(namespace, name, value.clone()))
+                .await?;
+            if show {
+                let value = String::from_utf8_lossy(&value);
+                return output.done(
+                    &Generated {
+                        stored,
+                        value: &value,
+                    },
+                    value.clone(),
+                );
+            }
             output.done(
                 &stored,
                 format!("secret {secret} is at version {}", stored.version),
@@ -187,7 +210,7 @@ fn split(secret: &str) -> (&str, &str) {
 }
 
 /// Has only letters and digits, so that it needs no quoting in a URL or a configuration file.
-fn random_value() -> Vec<u8> {
+pub fn random_value() -> Vec<u8> {
     let line = keyring::Keyring::generate_line();
     line.bytes().filter(u8::is_ascii_alphanumeric).collect()
 }

@@ -1,6 +1,6 @@
 //! `holdfast tls`: creates a CA, certificates and encryption keys from local files, or obtains a certificate from a cluster.
 
-mod join;
+pub(super) mod join;
 
 use crate::args::{Global, duration};
 use crate::failure::{Failure, Result};

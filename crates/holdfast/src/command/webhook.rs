@@ -93,7 +93,7 @@ pub fn failure(error: webhook::Error) -> Failure {
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
-    crate::renewal::Renewal::spawn_for(&connection);
+    crate::renewal::Renewal::spawn_for(&connection, None);
     let holdfast = connection.client(Options {
         timeout: webhook::GUARD_TIMEOUT,
         // Leaves time to try another controller.

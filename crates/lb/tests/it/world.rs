@@ -224,6 +224,7 @@ impl World {
             dns: None,
             tls: None,
             controllers: controllers.collect(),
+            controllers_file: None,
             credentials: holdfast_client::Credentials::default(),
             data_dir: self.data(),
             zone: String::new(),

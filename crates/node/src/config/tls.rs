@@ -43,6 +43,9 @@ pub struct TlsConfig {
     /// Mode of the HTTP port, as for `client`. Default: `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<TlsMode>,
+    /// Whether `/metrics` and gRPC reflection need a client certificate. Default: false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub private_metrics: Option<bool>,
     /// Common names that count as controllers, for a CA that cannot set the organization `holdfast:controllers`.
     /// Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]

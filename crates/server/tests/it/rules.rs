@@ -95,6 +95,7 @@ async fn every_method_has_a_rule_and_every_stream_ends_with_its_permissions() {
         // These carry their own credential: a join token, or a certificate with proof of its key.
         let is_enrolment = [
             "/holdfast.v1.Certificates/Join",
+            "/holdfast.v1.Certificates/JoinHost",
             "/holdfast.v1.Certificates/Renew",
         ]
         .contains(&rule.path.as_str());

@@ -8,8 +8,9 @@ use crate::units::Millis;
 use holdfast_api::v1;
 
 /// The fields that apply to a service as a whole, and never to a component.
-const SERVICE_FIELDS: [&str; 11] = [
+const SERVICE_FIELDS: [&str; 12] = [
     "name",
+    "generate_secrets",
     "before_update",
     "namespace",
     "external",

@@ -4,6 +4,7 @@ use super::super::Session;
 use super::change::Wait;
 use super::warnings;
 use crate::command::host::sites_of;
+use crate::command::secret::random_value;
 use crate::failure::{Failure, Result, guard_hint};
 use crate::output::{Output, Severity, Text, cell, count};
 use crate::progress::service::Goal;
@@ -224,7 +225,8 @@ pub async fn run(session: Session, args: Apply) -> Result {
     file.definitions
         .sort_by_key(|definition| definition.spec.task.is_none());
     let mut plans = Vec::new();
-    for definition in file.definitions {
+    for mut definition in file.definitions {
+        generate_secrets(session, &mut definition, args.dry_run).await?;
         let request = v1::ApplyServiceRequest {
             namespace: definition.namespace,
             name: definition.name,
@@ -260,6 +262,38 @@ pub async fn run(session: Session, args: Apply) -> Result {
     }
     for (plan, _) in &plans {
         finish(session, plan, args.wait, has_several).await?;
+    }
+    Ok(())
+}
+
+/// Creates the missing secrets of `generate_secrets`. A dry run instead plans the service without them.
+async fn generate_secrets(session: &Session, definition: &mut spec::Definition, is_dry_run: bool) -> Result {
+    if definition.generate_secrets.is_empty() {
+        return Ok(());
+    }
+    let namespace = &definition.namespace;
+    let existing = session.call(session.cluster.secrets(namespace)).await?;
+    let mut missing: BTreeSet<&String> = definition.generate_secrets.iter().collect();
+    missing.retain(|name| existing.iter().all(|secret| secret.name != **name));
+    for name in &missing {
+        if is_dry_run {
+            eprintln!("secret {name} would be generated");
+        } else {
+            session
+                .call(session.cluster.set_secret(namespace, name, random_value()))
+                .await?;
+            eprintln!("secret {name} generated");
+        }
+    }
+    if is_dry_run {
+        let spec = &mut definition.spec;
+        let components = spec
+            .components
+            .iter_mut()
+            .filter_map(|component| component.spec.as_mut()?.launch.as_mut());
+        for launch in components.chain(&mut spec.launch) {
+            launch.secrets.retain(|secret| !missing.contains(&secret.name));
+        }
     }
     Ok(())
 }

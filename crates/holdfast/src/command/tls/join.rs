@@ -88,7 +88,7 @@ pub(super) async fn token(args: TokenArgs, global: &Global, output: &Output) -> 
     output.done(&token, &token.secret)
 }
 
-fn read_token(file: Option<&Path>) -> Result<String> {
+pub fn read_token(file: Option<&Path>) -> Result<String> {
     let mut text = String::new();
     let read = match file {
         None => {

@@ -1,0 +1,151 @@
+//! `holdfast doctor`: the checks of `holdfast setup` on a live host, with the cluster's notices and the recipes' prerequisites.
+
+use super::now_ms;
+use super::setup::checks::{self, Finding, Level};
+use super::setup::host::{Host, Stage};
+use super::setup::{require_root, system};
+use crate::failure::{Failure, Result};
+use crate::output::{Output, Severity, Text, cell, count};
+use crate::renewal;
+use auth::certificates::HostRole;
+use holdfast_client::v1;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "\
+Examples:
+  holdfast doctor
+  holdfast doctor -o json
+
+Run it as root. It changes nothing, and exits with status 1 if a check fails.")]
+pub struct Args {}
+
+/// Runs the command.
+pub async fn run(output: &Output) -> Result {
+    require_root()?;
+    let host = Host::load_enrolled()?;
+    let mut findings = vec![progress(&host)];
+    findings.extend(host.roles.iter().map(|role| process(*role)));
+    findings.extend(checks::private_keys(&host));
+    findings.extend(host.has(HostRole::Controller).then(checks::fsync));
+    findings.extend(controllers(&host).await);
+    findings.extend(cluster(&host).await);
+    if host.has(HostRole::Lb) {
+        findings.extend(checks::recipe_ports());
+    }
+    if host.has(HostRole::Agent) {
+        findings.extend(checks::recipe_prerequisites());
+    }
+    output.show(&serde_json::json!({ "checks": findings }), |output| {
+        let row = |finding: &Finding| {
+            let result = match finding.level {
+                Level::Ok => Text::styled("ok", Severity::Good),
+                Level::Warning => Text::styled("warning", Severity::Warn),
+                Level::Failed => Text::styled("failed", Severity::Bad),
+            };
+            vec![cell(finding.check), result, cell(&finding.text)]
+        };
+        output.table(&["CHECK", "RESULT", ""], findings.iter().map(row).collect())
+    })?;
+    match findings
+        .iter()
+        .filter(|finding| finding.level == Level::Failed)
+        .count()
+    {
+        0 => Ok(()),
+        failed => Err(Failure::failed(format!("{} failed", count(failed, "check")))),
+    }
+}
+
+fn progress(host: &Host) -> Finding {
+    match host.stage {
+        Stage::Running => Finding::new("setup", Level::Ok, format!("{} at {}", host.name, host.address)),
+        Stage::Drained => Finding::new(
+            "setup",
+            Level::Failed,
+            "it is leaving; repeat `holdfast setup --leave`",
+        ),
+        Stage::Left => Finding::new("setup", Level::Failed, "it has left its cluster"),
+        Stage::Planned | Stage::Enrolled | Stage::Configured => Finding::new(
+            "setup",
+            Level::Failed,
+            "it has not finished; repeat `holdfast setup`",
+        ),
+    }
+}
+
+fn process(role: HostRole) -> Finding {
+    let unit = system::unit(role);
+    if !system::is_running(role) {
+        let text = format!(
+            "the {role} does not run; see `journalctl --unit {unit}`, and start it with `holdfast setup`"
+        );
+        return Finding::new("processes", Level::Failed, text);
+    }
+    if system::has_systemd() && system::systemctl(&["is-enabled", &unit]).is_err() {
+        let text = format!("the {role} will not start after a reboot; run `systemctl enable {unit}`");
+        return Finding::new("processes", Level::Warning, text);
+    }
+    Finding::new("processes", Level::Ok, format!("the {role} runs"))
+}
+
+/// Asks a controller as a renewal does, which needs neither a quorum nor a valid certificate.
+async fn contact(host: &Host, endpoint: &str) -> Result<v1::ClusterContact> {
+    let identity = host.identity();
+    let signing_request = pki::Key::from_pem(&system::read(identity.key())?).and_then(|key| key.request());
+    let request = v1::RenewCertificateRequest {
+        certificate: system::read(identity.cert())?,
+        signing_request: signing_request.map_err(|error| Failure::failed(error.to_string()))?,
+    };
+    let client = renewal::anonymous_client(endpoint, Some(&identity.ca()), REQUEST_TIMEOUT)?;
+    let cluster = client.renew_certificate(request).await?.cluster;
+    cluster.ok_or_else(|| Failure::failed("it has an older version"))
+}
+
+/// Compares the host with each controller, and connects to their ports.
+async fn controllers(host: &Host) -> Vec<Finding> {
+    let mut endpoints = host.endpoints();
+    let mut findings = Vec::new();
+    for endpoint in endpoints.clone() {
+        if let Ok(cluster) = contact(host, &endpoint).await {
+            findings = checks::controller_ports(host, &cluster).await;
+            endpoints = renewal::client_addresses(&cluster);
+            break;
+        }
+    }
+    for endpoint in endpoints {
+        let asked_ms = now_ms();
+        match contact(host, &endpoint).await {
+            Ok(cluster) => findings.extend(checks::clock_and_version(&endpoint, &cluster, asked_ms)),
+            Err(error) => {
+                let text = format!(
+                    "cannot ask {endpoint}: {error}; check that controller, the firewall and the clocks"
+                );
+                findings.push(Finding::new("controllers", Level::Failed, text));
+            }
+        }
+    }
+    findings
+}
+
+async fn cluster(host: &Host) -> Vec<Finding> {
+    let status = match async { Result::Ok(host.client()?.status().await?) }.await {
+        Ok(status) => status,
+        Err(error) => return vec![Finding::new("cluster", Level::Failed, error.to_string())],
+    };
+    let problems = status
+        .problems
+        .iter()
+        .map(|text| Finding::new("cluster", Level::Failed, text));
+    let notices = status
+        .notices
+        .iter()
+        .map(|text| Finding::new("cluster", Level::Warning, text));
+    let healthy = status
+        .problems
+        .is_empty()
+        .then(|| Finding::new("cluster", Level::Ok, "healthy"));
+    healthy.into_iter().chain(problems).chain(notices).collect()
+}

@@ -1,0 +1,217 @@
+//! The configuration files of a host.
+
+use super::host::{CONFIG, Host, INSTANCE_USER, ISSUING_KEY, KEYRING, Layout};
+use super::system;
+use crate::failure::Result;
+use auth::certificates::HostRole;
+use serde::Serialize;
+use std::path::Path;
+use toml::Value;
+
+const HEADER: &str = "# Written by `holdfast setup`, which keeps your changes.\n";
+/// The files of the package, which hold only comments and defaults.
+const PACKAGED: [&str; 4] = [
+    include_str!("../../../../../deploy/etc/holdfast.toml"),
+    include_str!("../../../../../deploy/etc/controller.env"),
+    include_str!("../../../../../deploy/etc/agent.env"),
+    include_str!("../../../../../deploy/etc/lb.env"),
+];
+/// The prefixes of the variables that configure the access to a repository.
+const REPOSITORY_VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+
+#[derive(Serialize)]
+pub struct ConfigFile {
+    pub path: String,
+    /// Secrets are left out.
+    pub content: String,
+    /// Lines that follow the content, and make the file private.
+    #[serde(skip)]
+    secrets: Option<String>,
+}
+
+impl ConfigFile {
+    fn new(path: impl Into<String>, content: &str) -> ConfigFile {
+        ConfigFile {
+            path: path.into(),
+            content: format!("{HEADER}{content}"),
+            secrets: None,
+        }
+    }
+
+    /// Whether `setup` or a user has written the file.
+    pub fn is_taken(&self) -> bool {
+        let text = std::fs::read_to_string(&self.path);
+        Path::new(&self.path).symlink_metadata().is_ok() && !text.is_ok_and(|text| PACKAGED.contains(&&*text))
+    }
+
+    pub fn write(&self) -> Result {
+        let path = Path::new(&self.path);
+        if let Some(directory) = path.parent().filter(|directory| !directory.exists()) {
+            system::create_directory(directory, 0o755, "root")?;
+        }
+        match &self.secrets {
+            Some(secrets) => system::write(path, &format!("{}{secrets}", self.content), 0o600, "root"),
+            None => system::write(path, &self.content, 0o644, "root"),
+        }
+    }
+}
+
+/// The repository's variables in this process's environment.
+pub fn repository_variables() -> Vec<(String, String)> {
+    let all =
+        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let is_wanted = |name: &str| {
+        REPOSITORY_VARIABLES.iter().any(|prefix| name.starts_with(prefix))
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    all.filter(|(name, _)| is_wanted(name)).collect()
+}
+
+/// An assignment that a shell and systemd read alike.
+fn assignment(name: &str, value: &str) -> String {
+    let escaped = ['\\', '"', '$', '`']
+        .iter()
+        .fold(value.to_owned(), |text, c| text.replace(*c, &format!("\\{c}")));
+    format!("{name}=\"{escaped}\"\n")
+}
+
+/// Returns all files of a host.
+pub fn of(host: &Host) -> Vec<ConfigFile> {
+    let mut files = Vec::new();
+    let zone = |flag: &str| {
+        host.zone
+            .as_ref()
+            .map(|zone| format!(" {flag}{zone}"))
+            .unwrap_or_default()
+    };
+    let drop_in = |role, lines: &str| {
+        let path = format!("/etc/systemd/system/{}.d/setup.conf", system::unit(role));
+        system::has_systemd().then(|| ConfigFile::new(path, &format!("[Service]\n{lines}")))
+    };
+    if host.has(HostRole::Controller) {
+        files.push(ConfigFile::new(CONFIG, &controller_config(host)));
+        files.push(controller_environment(host));
+    }
+    if host.has(HostRole::Agent) {
+        let address = host.address;
+        let arguments = format!(
+            "--address {address} --instance-user {INSTANCE_USER}{}",
+            zone("--label zone=")
+        );
+        files.push(client_environment(host, HostRole::Agent, &arguments));
+        let lines = "User=root\nGroup=root\n# For limits under cgroup v2. Versions before 254 ignore it, with a warning.\n\
+                     DelegateSubgroup=holdfast-agent\n";
+        files.extend(drop_in(HostRole::Agent, lines));
+    }
+    if host.has(HostRole::Lb) {
+        files.push(client_environment(
+            host,
+            HostRole::Lb,
+            zone("--zone ").trim_start(),
+        ));
+        let user = Layout::of(HostRole::Lb).user;
+        files.extend(drop_in(HostRole::Lb, &format!("User={user}\nGroup={user}\n")));
+    }
+    files
+}
+
+fn controller_environment(host: &Host) -> ConfigFile {
+    let mut variables = repository_variables();
+    variables
+        .retain(|_| !host.snapshots.repository.is_empty() && !host.snapshots.repository.starts_with("file:"));
+    let names: String = variables.iter().map(|(name, _)| format!(" {name}")).collect();
+    let comment = format!("# The AWS_*, GOOGLE_* or AZURE_* variables of the repository.{names}\n");
+    ConfigFile {
+        secrets: Some(
+            variables
+                .iter()
+                .map(|(name, value)| assignment(name, value))
+                .collect(),
+        ),
+        ..ConfigFile::new(Layout::of(HostRole::Controller).environment, &comment)
+    }
+}
+
+fn client_environment(host: &Host, role: HostRole, arguments: &str) -> ConfigFile {
+    let layout = Layout::of(role);
+    let arguments = format!(
+        "--name {} --controllers-file {} {arguments}",
+        host.name,
+        layout.controllers().display()
+    );
+    let lines = [
+        assignment("HOLDFAST_ENDPOINTS", &host.endpoints().join(",")),
+        assignment("HOLDFAST_CACERT", &layout.ca().to_string_lossy()),
+        assignment("HOLDFAST_CERT", &layout.cert().to_string_lossy()),
+        assignment("HOLDFAST_KEY", &layout.key().to_string_lossy()),
+        assignment("ARGS", arguments.trim_end()),
+    ];
+    ConfigFile::new(layout.environment, &lines.concat())
+}
+
+fn controller_config(host: &Host) -> String {
+    let layout = Layout::of(HostRole::Controller);
+    let [client, peer, http] = host.listen_addresses();
+    let mut cluster = String::new();
+    if let Some(joined) = &host.joined {
+        let peers = Value::from(joined.peers.clone());
+        cluster = format!(
+            "\n[cluster]\njoin = {peers}\nexpect_id = \"{}\"\n",
+            joined.cluster_id
+        );
+        cluster.extend(joined.replaces.map(|id| format!("replaces = \"{id}\"\n")));
+    }
+    format!(
+        r#"# `holdfast config default` prints every key.
+
+[node]
+name = "{name}"
+zone = "{zone}"
+data_dir = "{data_dir}"
+
+[listen]
+client = "{client}"
+peer = "{peer}"
+http = "{http}"
+{cluster}
+[tls]
+ca = "{ca}"
+cert = "{cert}"
+key = "{key}"
+ca_key = "{ISSUING_KEY}"
+http = "require"
+private_metrics = true
+
+[auth]
+required = true
+keyring = "{KEYRING}"
+
+[snapshots]
+repository = {repository}
+encrypt = {encrypt}
+archive = {archive}
+"#,
+        name = host.name,
+        zone = host.zone.as_deref().unwrap_or_default(),
+        data_dir = layout.data_dir,
+        ca = layout.ca().display(),
+        cert = layout.cert().display(),
+        key = layout.key().display(),
+        repository = Value::from(host.snapshots.repository.as_str()),
+        encrypt = host.snapshots.encrypt,
+        archive = host.snapshots.archive,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_reads_any_value_back() {
+        let value = "a'b\"c $HOME `id` \\n\n{}";
+        let script = format!("{}printf %s \"$KEY\"", assignment("KEY", value));
+        let output = system::command("sh").args(["-c", &script]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), value);
+    }
+}
