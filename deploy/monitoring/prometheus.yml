@@ -9,6 +9,7 @@ rule_files:
 
 scrape_configs:
   # The controllers' HTTP ports, `listen.http`. With `tls.http`, add `scheme: https` and a `tls_config`.
+  # After `holdfast setup`, that needs a client certificate too.
   - job_name: holdfast
     static_configs:
       - targets: ["10.0.0.1:2381", "10.0.0.2:2381", "10.0.0.3:2381"]

@@ -303,7 +303,12 @@ impl CertificatesService {
     async fn blocked_ports(&self, address: IpAddr, ports: &[u32]) -> Vec<u32> {
         let probe = async |port: u32| {
             let target = SocketAddr::new(address, port.try_into().ok()?).to_string();
-            let connected = self.core().env().net.connect(&target, PROBE_TIMEOUT).await;
+            let connected = self
+                .core()
+                .tls()
+                .plain_net()
+                .connect(&target, PROBE_TIMEOUT)
+                .await;
             connected.is_err().then_some(port)
         };
         let probes: Vec<_> = ports.iter().take(MAX_PROBES).map(|port| probe(*port)).collect();

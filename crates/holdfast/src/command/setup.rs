@@ -123,7 +123,7 @@ pub async fn run(args: Args, global: &Global, output: Output) -> Result {
     if args.settings.dry_run {
         return install::show(&plan.host, &output);
     }
-    install::run(plan, &output).await
+    install::run(plan, args.new, &output).await
 }
 
 pub(super) fn require_root() -> Result {

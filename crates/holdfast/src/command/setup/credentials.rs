@@ -29,15 +29,19 @@ fn failed(error: impl ToString) -> Failure {
     Failure::failed(error.to_string())
 }
 
+/// Returns the token of the flag, or else of `--token-file` or the environment.
+pub fn find_token(flag: Option<&str>, global: &Global) -> Result<String> {
+    let read = || read_token(global.flags().token_file.as_deref());
+    Ok(flag
+        .map_or_else(read, |token| Ok(token.to_owned()))?
+        .trim()
+        .to_owned())
+}
+
 impl Invitation {
     pub fn new(join: &str, token: Option<&str>, global: &Global) -> Result<Invitation> {
-        let file = global.flags().token_file;
-        let token = token.map_or_else(|| read_token(file.as_deref()), |token| Ok(token.to_owned()));
         let hint = "copy the whole command that `holdfast setup --invite` prints on a controller";
-        let token = token
-            .map_err(|failure| failure.with_hint(hint))?
-            .trim()
-            .to_owned();
+        let token = find_token(token, global).map_err(|failure| failure.with_hint(hint))?;
         let pinned =
             auth::certificates::pinned_authorities(&token).filter(|pem| pem.trim_end().ends_with("-----"));
         let pinned =

@@ -155,11 +155,9 @@ fn controller_config(host: &Host) -> String {
     let mut cluster = String::new();
     if let Some(joined) = &host.joined {
         let peers = Value::from(joined.peers.clone());
-        cluster = format!(
-            "\n[cluster]\njoin = {peers}\nexpect_id = \"{}\"\n",
-            joined.cluster_id
-        );
-        cluster.extend(joined.replaces.map(|id| format!("replaces = \"{id}\"\n")));
+        cluster = format!("\n[cluster]\njoin = {peers}\n");
+        let replaced = joined.predecessor.filter(|_| joined.has_moved);
+        cluster.extend(replaced.map(|id| format!("replaces = \"{id}\"\n")));
     }
     format!(
         r#"# `holdfast config default` prints every key.

@@ -110,11 +110,11 @@ pub struct Host {
 /// The cluster, when the host joined it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Joined {
-    /// In hexadecimal.
-    pub cluster_id: String,
     pub peers: Vec<String>,
     /// The ID of a lost controller that had this host's name.
-    pub replaces: Option<u64>,
+    pub predecessor: Option<u64>,
+    /// Whether that had another address. Otherwise the cluster itself sees that it is replaced.
+    pub has_moved: bool,
 }
 
 /// The keys of `[snapshots]` that must be the same on all controllers.

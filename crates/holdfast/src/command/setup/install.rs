@@ -68,7 +68,8 @@ pub fn show(host: &Host, output: &Output) -> Result {
     })
 }
 
-pub async fn run(plan: Plan, output: &Output) -> Result {
+/// `is_new` says whether the command has `--new`.
+pub async fn run(plan: Plan, is_new: bool, output: &Output) -> Result {
     let Plan { mut host, invitation } = plan;
     if host.stage >= Stage::Drained {
         return Err(Failure::usage("this host is leaving its cluster")
@@ -99,8 +100,10 @@ pub async fn run(plan: Plan, output: &Output) -> Result {
     };
     if done.start_commands.is_empty() {
         let client = done.host.client()?;
+        // A repetition that only starts the units must not leave a token behind.
+        let invites = is_new || (done.host.joined.is_none() && done.host.stage < Stage::Running);
         finish(&mut done.host, &client).await?;
-        if done.host.joined.is_none() {
+        if invites {
             done.join = Some(access::create_token(&client, v1::CreateHostTokenRequest::default()).await?);
         }
     }
@@ -221,7 +224,7 @@ async fn finish(host: &mut Host, client: &Client) -> Result {
     }
     if host.stage == Stage::Configured && host.has(HostRole::Controller) {
         let is_replicated = async || Ok(client.status().await?.partitions_under_replicated == 0);
-        match host.joined.as_ref().map(|joined| joined.replaces) {
+        match host.joined.as_ref().map(|joined| joined.predecessor) {
             Some(Some(predecessor)) => remove_predecessor(client, predecessor).await?,
             // Another controller may be down, so this is only worth a while.
             Some(None) => drop(system::wait("the replicas", START_LIMIT, is_replicated).await),

@@ -1,7 +1,7 @@
 //! Decides what a host becomes, from the flags, its record and the cluster, and checks that it can. Changes nothing.
 
 use super::checks::{self, Finding, Level};
-use super::credentials::Invitation;
+use super::credentials::{Invitation, find_token};
 use super::host::{CONFIG_DIR, DEFAULT_PORT, Host, Joined, Snapshots, Stage};
 use super::{Args, files};
 use crate::args::Global;
@@ -31,7 +31,7 @@ pub struct Plan {
 pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
     let earlier = Host::load()?;
     if let Some(host) = earlier.clone().filter(|host| host.stage > Stage::Planned) {
-        check_same(args, &host)?;
+        check_same(args, global, &host)?;
         return Ok(Plan {
             host,
             invitation: None,
@@ -103,7 +103,7 @@ fn confirm_new(name: &str) -> Result {
 }
 
 /// A repetition must not seem to change a host.
-fn check_same(args: &Args, host: &Host) -> Result {
+fn check_same(args: &Args, global: &Global, host: &Host) -> Result {
     if host.stage == Stage::Left {
         return Err(
             Failure::usage("this host has left its cluster").with_hint(format!(
@@ -114,15 +114,16 @@ fn check_same(args: &Args, host: &Host) -> Result {
     let settings = &args.settings;
     let roles: BTreeSet<HostRole> = args.roles.iter().copied().collect();
     let authorities = || super::system::read(host.identity().ca()).unwrap_or_default();
-    let pinned = args
-        .token
-        .as_deref()
-        .and_then(auth::certificates::pinned_authorities);
+    let token = args
+        .join
+        .as_ref()
+        .and_then(|_| find_token(args.token.as_deref(), global).ok());
+    let pinned = token.as_deref().and_then(auth::certificates::pinned_authorities);
     let differences = [
         ("--new", args.new && host.joined.is_some()),
         ("--join", args.join.is_some() && host.joined.is_none()),
         (
-            "--token",
+            "the token",
             pinned.is_some_and(|pinned| !authorities().contains(pinned.trim())),
         ),
         (
@@ -303,11 +304,11 @@ async fn plan_join(host: &mut Host, invitation: &Invitation, earlier: Option<&Ho
         .find(|controller| controller.name == host.name);
     host.controllers = client_addresses(&cluster);
     host.joined = Some(Joined {
-        cluster_id: format!("{:016x}", cluster.cluster_id),
         peers: others.map(|controller| controller.peer_address.clone()).collect(),
-        replaces: predecessor
+        predecessor: predecessor
             .map(|controller| controller.id)
             .filter(|_| host.has(HostRole::Controller)),
+        has_moved: predecessor.is_some_and(|old| old.peer_address != host.listen_addresses()[1].to_string()),
     });
     Ok(findings)
 }
