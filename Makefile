@@ -178,6 +178,7 @@ part-failover: test-failover
 part-kubernetes: test-kubernetes
 part-drivers: test-drivers
 part-systemd: test-systemd
+part-setup: test-setup
 part-upgrade-3b18888: ; $(MAKE) test-upgrade RELEASES=3b18888
 part-upgrade-7c20a0b: ; $(MAKE) test-upgrade RELEASES=7c20a0b
 part-upgrade-a3f745fc: ; $(MAKE) test-upgrade RELEASES=a3f745fc
@@ -257,6 +258,10 @@ test-systemd: test-binary ## install the Debian package in a virtual machine, an
 	@[ "$$(id -u):$$(uname -m)" != 0:x86_64 ] || scripts/install-deps.sh systemd
 	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
 	python3 -m unittest discover -v -s tests/integration/systemd $(if $(FILTER),-k $(FILTER))
+
+test-setup: test-binary ## follow the deployment page on hosts with systemd, and interrupt `holdfast setup`: [FILTER=module]; needs root
+	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh systemd chaos
+	HOLDFAST_BIN=$(DEV)/holdfast tests/integration/setup/run.py $(FILTER)
 
 test-compose: test-binary ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
 	@scripts/test-compose.sh $(DEV)/holdfast
