@@ -143,7 +143,7 @@ enum Part {
     Throughput,
     /// Puts and gets with five voters, compared with five etcd members.
     Voters,
-    /// Puts with three voters, compared with the --released binary.
+    /// Puts and durable calls with three voters, compared with the --released binary.
     Release,
     /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
     Security,

@@ -6,6 +6,7 @@ pub mod python;
 pub mod servers;
 mod workflows;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -121,6 +122,34 @@ async fn against_etcd(
     let rows = vec![
         medians("durable calls while responses expire", "/s", &rates(&durable), &rates(&stateless), Target::RatioAtLeast(2.56)),
         medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless), Target::None),
+    ];
+    Ok(rows)
+}
+
+/// Measures durable calls on the controllers of this build and of a release, in alternating rounds.
+pub async fn against_release(options: &Options, released: &Path) -> anyhow::Result<Vec<Row>> {
+    let mut contenders = Vec::new();
+    for program in [&options.holdfast, released] {
+        let application = Application::start_program(options, program, 64).await?;
+        let member = application.join(&mut servers::member()?, 1).await?;
+        let callers = application.callers();
+        activate(&callers, 0..called(options)).await?;
+        contenders.push((application, member, callers));
+    }
+    let mut rates = [Vec::new(), Vec::new()];
+    for _ in 0..options.rounds {
+        for ((_, _, callers), rates) in contenders.iter().zip(&mut rates) {
+            let round = round(callers, Call::Durable, called(options), options.load_length()).await?;
+            progress(format!("  {:.0}/s", round.rate));
+            rates.push(round.rate);
+        }
+    }
+    let [ours, theirs] = rates;
+    #[rustfmt::skip]
+    let rows = vec![
+        medians("durable calls, this build", "/s", &ours, &[], Target::None),
+        medians("durable calls, the release", "/s", &theirs, &[], Target::None),
+        row("durable calls, relative to the release", "x", median(ours) / median(theirs), Target::AtLeast(1.0)),
     ];
     Ok(rows)
 }

@@ -4,8 +4,8 @@
 use anyhow::{Context, ensure};
 use types::limits::{DEFAULT_PARTITIONS, HIGH_REPLICATION_FACTOR};
 
-use super::median;
 use super::throughput::leader_first;
+use super::{entities, median};
 use crate::load::{self, Load, Operation};
 use crate::report::{Section, Target, medians, row};
 use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
@@ -91,12 +91,12 @@ pub async fn five(options: &Options) -> anyhow::Result<Section> {
     })
 }
 
-/// Compares the puts of a default cluster with those of the `--released` binary.
+/// Compares the puts and the durable calls of a cluster with those of the `--released` binary.
 pub async fn against_release(options: &Options) -> anyhow::Result<Section> {
     let released = options.released.clone().context("this part needs --released")?;
     progress(format!("release: compare with {}", released.display()));
     let mut contenders = Vec::new();
-    for program in [None, Some(released)] {
+    for program in [None, Some(released.clone())] {
         let setup = Setup {
             program,
             ..Setup::new(NODES, DEFAULT_PARTITIONS)
@@ -107,10 +107,12 @@ pub async fn against_release(options: &Options) -> anyhow::Result<Section> {
     let rates = rates(options, &contenders, Operation::Put).await?;
     stop(contenders).await?;
     let ratio = median(rates[0].clone()) / median(rates[1].clone());
-    Ok(Section {
+    let calls = entities::against_release(options, &released).await?;
+    let mut section = Section {
         title: "Three voters against the release".to_owned(),
         note: format!(
             "A default cluster of this build and one of the release take the puts of {CLIENTS} clients in alternating rounds. \
+             Durable calls are those of `entities`, with this build's member and callers on both clusters. \
              Command: `make bench ONLY=release`."
         ),
         rows: vec![
@@ -129,5 +131,7 @@ pub async fn against_release(options: &Options) -> anyhow::Result<Section> {
                 Target::AtLeast(1.0),
             ),
         ],
-    })
+    };
+    section.rows.extend(calls);
+    Ok(section)
 }

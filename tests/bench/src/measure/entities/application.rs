@@ -1,6 +1,6 @@
 //! A cluster with one application, whose members the benchmark starts itself.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 use super::CALL_TIMEOUT;
 use crate::Options;
 use crate::measure::SETUP_WAIT;
-use crate::system::{Kind, System};
+use crate::system::{NODES, Setup, System};
 
 const SERVICE: &str = "counters";
 
@@ -33,7 +33,20 @@ pub struct Member {
 impl Application {
     /// Starts a cluster with an application that has no member yet.
     pub async fn start(options: &Options, shards: usize) -> anyhow::Result<Application> {
-        let system = System::start(options, Kind::Holdfast { partitions: 1 }).await?;
+        Self::start_program(options, &options.holdfast, shards).await
+    }
+
+    /// Like [`Self::start`], with the controllers and the CLI of another binary.
+    pub async fn start_program(
+        options: &Options,
+        program: &Path,
+        shards: usize,
+    ) -> anyhow::Result<Application> {
+        let setup = Setup {
+            program: Some(program.to_owned()),
+            ..Setup::new(NODES, 1)
+        };
+        let system = System::start_holdfast(options, &setup).await?;
         let file = system.dir.join("service.toml");
         let text = format!(
             "name = \"{SERVICE}\"\nexternal = true\n[entities]\nshards = {shards}\nmemory = \"8GiB\"\npassivate_after = \"1h\"\n"
@@ -42,10 +55,10 @@ impl Application {
         let application = Application {
             client: Client::new(&system.endpoints, holdfast_client::Options::default())?,
             service: ServiceName::new("default", SERVICE),
-            holdfast: options.holdfast.clone(),
+            holdfast: program.to_owned(),
             system,
         };
-        let mut apply = Command::new(&options.holdfast);
+        let mut apply = Command::new(program);
         apply.args(["service", "apply"]).arg(file);
         let output = application.configure(&mut apply).output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
