@@ -8,6 +8,7 @@ mod edit;
 mod invocation;
 mod mailbox;
 mod manage;
+mod rewind;
 mod signals;
 mod supervision;
 pub(crate) mod validation;
