@@ -19,7 +19,7 @@ from grpc import StatusCode
 
 import holdfast.v1
 from holdfast import Client, HoldfastError, Kind, _throttle
-from holdfast.v1 import backups_pb2, cluster_pb2, entity_store_pb2, snapshots_pb2
+from holdfast.v1 import backups_pb2, cluster_pb2, entity_store_pb2, security_pb2, snapshots_pb2
 from holdfast.v1 import services_pb2 as pb
 
 RPCS = {
@@ -302,7 +302,7 @@ def placeholder(annotation):
         return annotation()
     if annotation.startswith("pb."):
         name = annotation.removeprefix("pb.")
-        return (getattr(pb, name, None) or getattr(snapshots_pb2, name))()
+        return next(getattr(it, name) for it in (pb, security_pb2, snapshots_pb2) if hasattr(it, name))()
     if annotation.startswith("store."):
         return getattr(entity_store_pb2, annotation.removeprefix("store."))()
     if "_pb2." in annotation.partition("[")[0]:
