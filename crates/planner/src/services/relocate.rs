@@ -65,7 +65,7 @@ fn may_have_only_copy(context: &Context<'_>, draft: &Draft<'_>, instance: &Insta
         || (instance.has_pinned_data() && draft.group.lacks_primary(context.spec))
 }
 
-/// Replaces stateful instances whose host has been unreachable for `replace_after`, if a peer has the data.
+/// Replaces stateful instances whose host has been unreachable for `replace_after` or was removed, if a peer has the data.
 fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
     let after_ms = context
         .spec
@@ -82,15 +82,12 @@ fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
             && draft.group.replication.primary != id
             && (has_source || never_ran)
             && !may_have_only_copy(context, draft, &instance);
-        if may_replace
-            && (never_ran || (after_ms != 0 && draft.has_elapsed(instance.unreachable_since_ms, after_ms)))
-        {
-            match context
-                .input
-                .hosts
-                .get(&instance.host)
-                .filter(|host| host.is_cut_off())
-            {
+        let host = context.input.hosts.get(&instance.host);
+        let is_removed = host.is_none() && instance.state() == InstanceState::Lost;
+        let is_due =
+            after_ms != 0 && (is_removed || draft.has_elapsed(instance.unreachable_since_ms, after_ms));
+        if may_replace && (never_ran || is_due) {
+            match host.filter(|host| host.is_cut_off()) {
                 Some(host) => sites::wait_for_site(context, draft, host),
                 None => draft.edit(id, |lost| lost.set_intent(InstanceIntent::Gone)),
             }

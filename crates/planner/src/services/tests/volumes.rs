@@ -135,6 +135,20 @@ fn replace_after_needs_a_ready_peer() {
 }
 
 #[test]
+fn replica_on_a_removed_host_is_replaced_without_waiting() {
+    for (instances, after_ms, is_replaced) in [(2, 86_400_000, true), (1, 86_400_000, false), (2, 0, false)] {
+        let mut world = running(|spec| {
+            stateful(instances)(spec);
+            spec.volume.as_mut().unwrap().replace_after_ms = after_ms;
+        });
+        let host = attached(&world)[0].host;
+        world.remove_host(host);
+        world.settle();
+        assert_eq!(world.ready() == instances as usize, is_replaced);
+    }
+}
+
+#[test]
 fn changes_that_abandon_the_only_copy_are_rejected() {
     let mut world = running(stateful(2));
     let apply = |change: fn(&mut Spec)| {

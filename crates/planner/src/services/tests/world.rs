@@ -329,6 +329,10 @@ impl World {
         self.hosts.entry(host).and_modify(|host| host.reachable = false);
     }
 
+    pub fn remove_host(&mut self, host: u64) {
+        self.hosts.remove(&host);
+    }
+
     pub fn drain(&mut self, host: u64) {
         self.hosts.entry(host).and_modify(|host| host.draining = true);
     }
