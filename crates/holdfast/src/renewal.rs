@@ -71,6 +71,9 @@ pub fn client_addresses(cluster: &v1::ClusterContact) -> Vec<String> {
     let mut controllers: Vec<_> = cluster.controllers.iter().collect();
     controllers.retain(|controller| !controller.client_address.is_empty());
     controllers.sort_by_key(|controller| !controller.reachable);
+    // A replacement may have the address of a lost controller.
+    let mut seen = std::collections::BTreeSet::new();
+    controllers.retain(|controller| seen.insert(&controller.client_address));
     controllers
         .iter()
         .map(|controller| controller.client_address.clone())

@@ -142,7 +142,8 @@ class SetupTest(unittest.TestCase):
         result = self._outcome.result
         if any(test is self for test, _ in result.errors + result.failures):
             for machine in (machine for machine in self.machines.values() if machine.child):
-                script = "journalctl -o cat -u 'holdfast*' -n 25 | cut -c -300; holdfast service describe db"
+                script = "journalctl -o cat -u 'holdfast*' -n 25 | cut -c -300"
+                script += "; holdfast node list; holdfast service describe db"
                 print(f"--- {machine.name}", machine.run(script).stdout, sep="\n")
 
     def assert_fails(self, machine: Machine, script: str, pattern: str) -> None:

@@ -63,6 +63,10 @@ class HostTest(SetupTest):
         self.wait_healthy(self.two, ["two"])
         self.assert_fails(self.one, new, "has left")
         self.assert_fails(self.two, "holdfast setup --leave", "last controller")
+        self.one.shell("mkdir old; mv /etc/holdfast old/etc; mv /var/lib/holdfast* old")
+        self.one.shell(self.two.invite("--name one"))
+        self.wait_healthy(self.two, ["one", "two"])
+        self.assertIn("--join 10.0.0.1 ", self.one.invite())
 
     def test_checks_change_nothing_and_say_what_to_do(self) -> None:
         one, two = self.one.boot(), self.two.boot()
@@ -169,10 +173,10 @@ class HostTest(SetupTest):
         self.assertIn("every user can read", run_task("artifact", "true", artifact))
 
     def test_cluster_is_restored_on_new_hosts(self) -> None:
-        url = "file:///srv/shared/restored"
-        self.one.boot().shell(f"holdfast setup --new --repository {url}")
-        value = self.one.shell("holdfast secret set key --generate --show")
-        task = 'name = "show"\ncommand = ["printenv", "KEY"]\nsecrets = { KEY = "key" }\n[task]\n'
+        url = "file:///srv/shared/restored/repository"
+        self.one.boot().shell(f"umask 077; holdfast setup --new --repository {url}")
+        digest = self.one.shell("holdfast secret set key --generate --show | md5sum")
+        task = 'name = "show"\ncommand = ["sh", "-c", "echo $KEY | md5sum"]\nsecrets.KEY = "key"\n[task]\n'
         self.one.shell("holdfast service apply -", task)
         applied_ms = time.time() * 1000
         until(
@@ -193,7 +197,7 @@ class HostTest(SetupTest):
         self.three.boot().shell(self.two.invite())
         self.one.boot().shell(self.two.invite("--name one"))
         self.wait_healthy(self.three, ["one", "two", "three"])
-        self.assertIn(value, self.one.shell("holdfast task run show --wait; holdfast task logs show"))
+        self.assertIn(digest, self.one.shell("holdfast task run show --wait; holdfast task logs show"))
 
     def test_without_systemd_it_prints_the_commands(self) -> None:
         one = self.one.boot(NO_SYSTEMD)

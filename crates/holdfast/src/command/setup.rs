@@ -115,6 +115,8 @@ pub async fn run(args: Args, global: &Global, output: Output) -> Result {
     if let Some(name) = &args.admin {
         return access::admin(name).await;
     }
+    // Holdfast's users must be able to enter the directories that are created on the way to theirs.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let _lock = system::lock()?;
     if args.leave {
         return leave::run(global, &output).await;

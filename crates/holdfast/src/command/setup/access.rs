@@ -46,14 +46,16 @@ pub fn admin_client(host: Option<&Host>, global: &Global) -> Result<Client> {
     }
 }
 
-/// The client addresses of the controllers, the live ones first.
+/// The client addresses of the controllers, the live ones first, and among those the client's first.
 async fn endpoints(client: &Client) -> Result<Vec<String>> {
     let mut nodes = client.nodes().await?;
     nodes.retain(|node| node.state() != v1::NodeState::Removed);
+    let preferred = client.endpoints().into_iter().next();
     nodes.sort_by_key(|node| {
         (
             node.detector() != v1::Liveness::Alive,
             node.state() != v1::NodeState::Active,
+            Some(&node.client_address) != preferred.as_ref(),
         )
     });
     Ok(nodes.into_iter().map(|node| node.client_address).collect())

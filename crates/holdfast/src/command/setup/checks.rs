@@ -1,5 +1,6 @@
 //! The checks of `holdfast setup` and `holdfast doctor`. None changes anything.
 
+use super::files::ConfigFile;
 use super::host::{Host, ISSUING_KEY, KEYRING, Layout};
 use super::{files, system};
 use crate::command::now_ms;
@@ -66,7 +67,7 @@ pub fn existing_files(host: &Host) -> Vec<Finding> {
     paths.extend(
         files::of(host)
             .into_iter()
-            .filter(|file| file.is_taken())
+            .filter(ConfigFile::is_in_the_way)
             .map(|file| file.path),
     );
     if paths.is_empty() {

@@ -44,6 +44,11 @@ impl ConfigFile {
         Path::new(&self.path).symlink_metadata().is_ok() && !text.is_ok_and(|text| PACKAGED.contains(&&*text))
     }
 
+    /// Whether the file is taken, and has another content.
+    pub fn is_in_the_way(&self) -> bool {
+        self.is_taken() && !std::fs::read_to_string(&self.path).is_ok_and(|text| text == self.content)
+    }
+
     pub fn write(&self) -> Result {
         let path = Path::new(&self.path);
         if let Some(directory) = path.parent().filter(|directory| !directory.exists()) {

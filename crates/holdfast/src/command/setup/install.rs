@@ -255,7 +255,7 @@ async fn has_joined(host: &Host, role: HostRole, client: &Client) -> Result<bool
     Ok(Layout::of(role).controllers().exists() && system::is_running(role))
 }
 
-/// Removes the lost controller of this name, once all its replicas have been rebuilt elsewhere.
+/// Removes the lost controller of this name, once its data replicas have been rebuilt elsewhere.
 async fn remove_predecessor(client: &Client, id: u64) -> Result {
     let is_removed = async || {
         let nodes = client.nodes().await?;
@@ -263,7 +263,8 @@ async fn remove_predecessor(client: &Client, id: u64) -> Result {
             .iter()
             .find(|node| node.id == id && node.state() != v1::NodeState::Removed)
         {
-            Some(node) if node.replicas > 0 => return Ok(false),
+            // A node keeps its replica of the meta partition until it is removed.
+            Some(node) if node.replicas > 1 => return Ok(false),
             Some(_) => drop(client.remove_destroyed_node(NodeId(id)).await?),
             None => {}
         }
