@@ -129,7 +129,10 @@ pub(crate) enum Reason {
     Maintenance(String),
     #[error("upgrade to data version {to}: {step}")]
     Upgrade { to: u32, step: String },
-    #[error("the cluster was restored; waiting for all instances to report their roles")]
+    #[error(
+        "the cluster was restored; waiting for all instances to report their roles; if one is gone, choose a primary with \
+         `holdfast service switchover --to INSTANCE --force`"
+    )]
     AwaitingRoles,
     #[error(
         "the replaced {instance} may still acknowledge writes, which can block a failover; once host {host} is down \

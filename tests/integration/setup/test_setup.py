@@ -22,6 +22,11 @@ LISTEN = """
 """
 
 
+def reference_block(start: str) -> str:
+    page = (ROOT / "docs/reference/setup.md").read_text()
+    return re.findall(f"```sh\n({start}.*?)```", page, re.DOTALL)[0]
+
+
 def interrupt(machine: Machine, command: str, calls: str, number: int) -> bool:
     """Kills a command at its nth call of one of these system calls. Returns false if it ends before."""
     result = machine.run(f"strace -o /dev/null -e inject={calls}:signal=KILL:when={number} {command}; exit")
@@ -63,7 +68,7 @@ class HostTest(SetupTest):
         self.wait_healthy(self.two, ["two"])
         self.assert_fails(self.one, new, "has left")
         self.assert_fails(self.two, "holdfast setup --leave", "last controller")
-        self.one.shell("mkdir old; mv /etc/holdfast old/etc; mv /var/lib/holdfast* old")
+        self.one.shell(reference_block("mkdir"))
         self.one.shell(self.two.invite("--name one"))
         self.wait_healthy(self.two, ["one", "two"])
         self.assertIn("--join 10.0.0.1 ", self.one.invite())
@@ -189,8 +194,7 @@ class HostTest(SetupTest):
         keyring = self.one.shell("cat /etc/holdfast/keyring")
         self.one.erase()
 
-        page = (ROOT / "docs/reference/setup.md").read_text()
-        steps = re.findall("```sh\n(systemctl stop.*?)```", page, re.DOTALL)[0].replace("URL", url)
+        steps = reference_block("systemctl stop").replace("URL", url)
         edit = f"""sed -i 's|^repository = .*|repository = "{url}"|; s/^archive = .*/archive = true/' """
         self.two.boot().shell("cat >keyring; holdfast setup --new", keyring)
         self.two.shell(steps.replace("editor ", edit))
@@ -198,6 +202,21 @@ class HostTest(SetupTest):
         self.one.boot().shell(self.two.invite("--name one"))
         self.wait_healthy(self.three, ["one", "two", "three"])
         self.assertIn(digest, self.one.shell("holdfast task run show --wait; holdfast task logs show"))
+
+    def test_replaced_host_leaves_its_replacement_alone(self) -> None:
+        self.one.boot().shell("holdfast setup --new")
+        for machine in [self.two, self.three]:
+            machine.boot().shell(self.one.invite())
+        self.wait_healthy(self.one, ["one", "two", "three"])
+        self.three.cut_power()
+        join = self.one.invite("--name three")
+        self.four.boot()
+        until("the cluster misses the host", lambda: self.four.shell(join))
+        self.assert_fails(self.three.boot(), "holdfast doctor", "has replaced this one")
+        self.three.shell("holdfast setup --leave")
+        self.wait_healthy(self.four, ["one", "two", "three"])
+        self.four.shell("holdfast doctor; ip address del 10.0.0.4/24 dev eth0")
+        self.assert_fails(self.four, "holdfast doctor", "no longer has the address")
 
     def test_without_systemd_it_prints_the_commands(self) -> None:
         one = self.one.boot(NO_SYSTEMD)

@@ -26,7 +26,7 @@ pub struct Args {}
 pub async fn run(output: &Output) -> Result {
     require_root()?;
     let host = Host::load_enrolled()?;
-    let mut findings = vec![progress(&host)];
+    let mut findings = vec![progress(&host).await];
     findings.extend(host.roles.iter().map(|role| process(*role)));
     findings.extend(checks::private_keys(&host));
     findings.extend(host.has(HostRole::Controller).then(checks::fsync));
@@ -59,20 +59,24 @@ pub async fn run(output: &Output) -> Result {
     }
 }
 
-fn progress(host: &Host) -> Finding {
+async fn progress(host: &Host) -> Finding {
+    let failed = |text: &str| Finding::new("setup", Level::Failed, text);
+    // Only a controller's identity may list the hosts.
+    let is_replaced = async || host.is_replaced(&host.client()?).await;
     match host.stage {
+        Stage::Running if is_replaced().await.unwrap_or(false) => {
+            failed("another host has replaced this one; run `holdfast setup --leave`")
+        }
+        Stage::Running if std::net::TcpListener::bind((host.address, 0)).is_err() => failed(&format!(
+            "this host no longer has the address {}; restore it, or run `holdfast setup --leave` and join again",
+            host.address
+        )),
         Stage::Running => Finding::new("setup", Level::Ok, format!("{} at {}", host.name, host.address)),
-        Stage::Drained => Finding::new(
-            "setup",
-            Level::Failed,
-            "it is leaving; repeat `holdfast setup --leave`",
-        ),
-        Stage::Left => Finding::new("setup", Level::Failed, "it has left its cluster"),
-        Stage::Planned | Stage::Enrolled | Stage::Configured => Finding::new(
-            "setup",
-            Level::Failed,
-            "it has not finished; repeat `holdfast setup`",
-        ),
+        Stage::Drained => failed("it is leaving; repeat `holdfast setup --leave`"),
+        Stage::Left => failed("it has left its cluster"),
+        Stage::Planned | Stage::Enrolled | Stage::Configured => {
+            failed("it has not finished; repeat `holdfast setup`")
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The configuration files of a host.
 
-use super::host::{CONFIG, Host, INSTANCE_USER, ISSUING_KEY, KEYRING, Layout};
+use super::host::{CONFIG, Host, INSTALLATION_LABEL, INSTANCE_USER, ISSUING_KEY, KEYRING, Layout};
 use super::system;
 use crate::failure::Result;
 use auth::certificates::HostRole;
@@ -100,7 +100,8 @@ pub fn of(host: &Host) -> Vec<ConfigFile> {
     if host.has(HostRole::Agent) {
         let address = host.address;
         let arguments = format!(
-            "--address {address} --instance-user {INSTANCE_USER}{}",
+            "--address {address} --instance-user {INSTANCE_USER} --label {INSTALLATION_LABEL}={}{}",
+            host.installation,
             zone("--label zone=")
         );
         files.push(client_environment(host, HostRole::Agent, &arguments));

@@ -4,7 +4,7 @@ use super::system;
 use crate::context::Context;
 use crate::failure::{Failure, Result};
 use auth::certificates::HostRole;
-use holdfast_client::{Client, Options, read_endpoints};
+use holdfast_client::{Client, Options, read_endpoints, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +15,7 @@ pub const RECORD: &str = "/etc/holdfast/setup.toml";
 pub const CONFIG: &str = "/etc/holdfast/holdfast.toml";
 pub const KEYRING: &str = "/etc/holdfast/keyring";
 pub const ISSUING_KEY: &str = "/etc/holdfast/tls/ca.key";
+pub const INSTALLATION_LABEL: &str = "installation";
 pub const INSTANCE_USER: &str = "holdfast-instance";
 pub const DEFAULT_PORT: u16 = 2379;
 
@@ -96,6 +97,8 @@ pub enum Stage {
 pub struct Host {
     pub stage: Stage,
     pub name: String,
+    /// A random text that tells this host from a replacement of the same name. Its agent has it as a label.
+    pub installation: String,
     pub address: IpAddr,
     pub port: u16,
     pub zone: Option<String>,
@@ -156,6 +159,36 @@ impl Host {
 
     pub fn has(&self, role: HostRole) -> bool {
         self.roles.contains(&role)
+    }
+
+    /// Whether a node is this host's controller. Without a data directory, only the name can tell.
+    pub fn is_node(&self, node: &v1::Node) -> bool {
+        let identity = system::read(Path::new(Layout::of(HostRole::Controller).data_dir).join("identity"));
+        let identity = identity.unwrap_or_default();
+        let id = identity
+            .lines()
+            .find_map(|line| line.strip_prefix("node ")?.parse::<u64>().ok());
+        self.has(HostRole::Controller) && node.name == self.name && id.is_none_or(|id| id == node.id)
+    }
+
+    /// Whether a registered host is this one's agent.
+    pub fn is_agent(&self, known: &v1::Host) -> bool {
+        let installation = known.labels.get(INSTALLATION_LABEL);
+        self.has(HostRole::Agent)
+            && known.name == self.name
+            && installation.is_none_or(|installation| *installation == self.installation)
+    }
+
+    /// Whether another host has taken over this one's name.
+    pub async fn is_replaced(&self, client: &Client) -> Result<bool> {
+        let mut nodes = client.nodes().await?;
+        nodes.retain(|node| node.name == self.name && node.state() != v1::NodeState::Removed);
+        let mut agents = client.hosts().await?;
+        agents.retain(|known| known.name == self.name);
+        let has_namesake = !nodes.is_empty() || !agents.is_empty();
+        Ok(has_namesake
+            && !nodes.iter().any(|node| self.is_node(node))
+            && !agents.iter().any(|known| self.is_agent(known)))
     }
 
     /// The client, peer and HTTP addresses of its controller.

@@ -249,7 +249,7 @@ async fn has_joined(host: &Host, role: HostRole, client: &Client) -> Result<bool
         let hosts = client.hosts().await?;
         return Ok(hosts
             .iter()
-            .any(|known| known.name == host.name && known.controllers > 0));
+            .any(|known| host.is_agent(known) && known.controllers > 0));
     }
     // The process writes this file from a controller's response. Its identity may not list the hosts.
     Ok(Layout::of(role).controllers().exists() && system::is_running(role))

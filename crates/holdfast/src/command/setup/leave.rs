@@ -65,8 +65,12 @@ async fn leave(host: &mut Host, global: &Global) -> Result<Option<String>> {
         return Err(Failure::usage("the context is not for this host's cluster")
             .with_hint("select another with --context"));
     }
-    let is_own = |node: &v1::Node| host.has(HostRole::Controller) && node.name == host.name;
-    let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(is_own);
+    if host.stage < Stage::Drained && host.is_replaced(&client).await? {
+        eprintln!(
+            "warning: another host has replaced this one, and is left alone; reboot afterwards, to end any instances here"
+        );
+    }
+    let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| host.is_node(node));
     if !own.is_empty() {
         check_remaining(&others)?;
     }
@@ -129,9 +133,7 @@ fn check_remaining(others: &[v1::Node]) -> Result {
 
 async fn find(host: &Host, client: &Client) -> Result<Option<v1::Host>> {
     let hosts = client.hosts().await?;
-    Ok(hosts
-        .into_iter()
-        .find(|known| host.has(HostRole::Agent) && known.name == host.name))
+    Ok(hosts.into_iter().find(|known| host.is_agent(known)))
 }
 
 async fn drain(host: &Host, nodes: &[v1::Node], client: &Client) -> Result {

@@ -54,6 +54,7 @@ pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
     let mut host = Host {
         stage: Stage::Planned,
         name,
+        installation: format!("{:08x}", env::Env::production().rng.next_u64() as u32),
         address: choose_address(
             settings.address,
             invitation.as_ref().map(|invitation| invitation.controller),
