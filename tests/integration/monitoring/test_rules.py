@@ -152,7 +152,7 @@ def input_series(selector, values):
     labels = [labels, 'cluster="main"', "" if "instance=" in labels else 'instance="a"']
     if values.startswith("+"):
         values = f"0{values}x{MINUTES}"
-    elif re.fullmatch(r"[\de]+", values):
+    elif re.fullmatch(r"[\d.e]+", values):
         values = f"{values}+0x{MINUTES}"
     return {"series": f"{name}{{{','.join(filter(None, labels))}}}", "values": values}
 
