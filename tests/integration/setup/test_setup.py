@@ -218,6 +218,16 @@ class HostTest(SetupTest):
         self.four.shell("holdfast doctor; ip address del 10.0.0.4/24 dev eth0")
         self.assert_fails(self.four, "holdfast doctor", "no longer has the address")
 
+    def test_rejected_agent_is_no_success(self) -> None:
+        self.one.boot().shell("holdfast setup --new")
+        self.two.boot().shell(self.one.invite("--roles agent"))
+        join = self.one.invite("--roles agent --name two")
+        self.assert_fails(self.three.boot(), f"timeout 20 {join}", "waiting for the agent")
+        self.two.cut_power()
+        self.three.shell(f"{join}; holdfast doctor")
+        self.two.boot()
+        until("doctor objects", lambda: "no controller accepts" in self.two.run("holdfast doctor").stdout)
+
     def test_without_systemd_it_prints_the_commands(self) -> None:
         one = self.one.boot(NO_SYSTEMD)
         commands = one.json("setup --new --zone a --port 12379")["start_commands"]

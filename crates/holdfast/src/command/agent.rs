@@ -150,6 +150,24 @@ fn device(text: &str) -> std::result::Result<(String, u32), String> {
     }
 }
 
+/// The file that exists beside `--controllers-file` while a controller accepts the agent. `setup` and `doctor` look for it,
+/// because an agent's identity may not list the hosts.
+pub(super) fn attachment_marker(controllers_file: &Path) -> PathBuf {
+    controllers_file.with_added_extension("attached")
+}
+
+async fn mark_attachment(marker: PathBuf, monitor: agent::Monitor) {
+    loop {
+        // A failure is retried, and affects only those checks.
+        let _ = match (monitor.not_ready_reasons().is_empty(), marker.exists()) {
+            (true, false) => std::fs::write(&marker, ""),
+            (false, true) => std::fs::remove_file(&marker),
+            _ => Ok(()),
+        };
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+}
+
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     if args.watchdog {
@@ -207,6 +225,9 @@ pub async fn run(args: Args, global: Global) -> Result {
     let env = Env::production();
     let cluster = args.cluster.connect(&mut config, &env).await?;
     let monitor = agent::Monitor::default();
+    if let Some(file) = &config.controllers_file {
+        tokio::spawn(mark_attachment(attachment_marker(file), monitor.clone()));
+    }
     let mut shutdown = super::signals::listen(SignalKind::user_defined1())?;
     let run = async |stop: super::daemon::Stop| {
         let stop = async move {

@@ -88,6 +88,11 @@ fn process(role: HostRole) -> Finding {
         );
         return Finding::new("processes", Level::Failed, text);
     }
+    if role == HostRole::Agent
+        && let Err(error) = system::check_attached()
+    {
+        return Finding::new("processes", Level::Failed, error.to_string());
+    }
     if system::has_systemd() && system::systemctl(&["is-enabled", &unit]).is_err() {
         let text = format!("the {role} will not start after a reboot; run `systemctl enable {unit}`");
         return Finding::new("processes", Level::Warning, text);

@@ -223,10 +223,13 @@ async fn finish(host: &mut Host, client: &Client) -> Result {
         eprintln!("the {role} has reached the cluster");
     }
     if host.stage == Stage::Configured && host.has(HostRole::Controller) {
-        let is_replicated = async || Ok(client.status().await?.partitions_under_replicated == 0);
+        // While another controller is down, no replica may be due.
+        let is_replicated = async || {
+            let status = client.status().await?;
+            Ok(status.partitions_under_replicated == 0 || status.nodes_reachable < status.nodes)
+        };
         match host.joined.as_ref().map(|joined| joined.predecessor) {
             Some(Some(predecessor)) => remove_predecessor(client, predecessor).await?,
-            // Another controller may be down, so this is only worth a while.
             Some(None) => drop(system::wait("the replicas", START_LIMIT, is_replicated).await),
             None if !host.snapshots.repository.is_empty() => schedule_snapshots(client).await?,
             None => {}
@@ -245,13 +248,10 @@ async fn has_joined(host: &Host, role: HostRole, client: &Client) -> Result<bool
         let own = client.for_endpoint(&host.listen_addresses()[0].to_string())?;
         return Ok(own.describe_node().await?.not_ready_reasons.is_empty());
     }
-    if role == HostRole::Agent && host.has(HostRole::Controller) {
-        let hosts = client.hosts().await?;
-        return Ok(hosts
-            .iter()
-            .any(|known| host.is_agent(known) && known.controllers > 0));
+    if role == HostRole::Agent {
+        return system::check_attached().map(|()| true);
     }
-    // The process writes this file from a controller's response. Its identity may not list the hosts.
+    // The process writes this file from a controller's response.
     Ok(Layout::of(role).controllers().exists() && system::is_running(role))
 }
 

@@ -150,7 +150,7 @@ async fn drain(host: &Host, nodes: &[v1::Node], client: &Client) -> Result {
             client.set_host_draining(known.id, true).await?;
         }
         eprintln!(
-            "moving the instances; `holdfast host capacity` shows any that lack a host, and `holdfast host undrain {name}` cancels"
+            "moving the instances; `holdfast service list` explains any that stay, and `holdfast host undrain {name}` cancels"
         );
         // Only a controller to which the agent is attached knows the instances.
         let is_empty = async || {

@@ -197,6 +197,17 @@ pub fn is_running(role: HostRole) -> bool {
     })
 }
 
+/// Fails unless the agent runs, and a controller accepts it.
+pub fn check_attached() -> Result {
+    let marker = crate::command::agent::attachment_marker(&Layout::of(HostRole::Agent).controllers());
+    if is_running(HostRole::Agent) && marker.exists() {
+        return Ok(());
+    }
+    Err(Failure::failed(
+        "no controller accepts the agent, as when another host has its name; see `journalctl --unit holdfast-agent`",
+    ))
+}
+
 /// Polls until `is_done` returns true. Its errors count as false, until `limit` has passed.
 pub async fn wait(what: &str, limit: Duration, mut is_done: impl AsyncFnMut() -> Result<bool>) -> Result {
     let mut cause = String::new();
