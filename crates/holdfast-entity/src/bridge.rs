@@ -212,7 +212,7 @@ impl Bridge {
         let step = step(origin.clone());
         self.spawn(id, async move {
             let outcome = step.await;
-            program.announce_live(parent, &origin).await;
+            program.announce(parent, &origin).await;
             outcome
         });
         Ok(())

@@ -8,8 +8,8 @@ use crate::steps::Steps;
 use crate::{Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, TypeInfo};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 
 /// The process at the other end, with the handlers that it is running.
@@ -27,6 +27,8 @@ pub(super) struct Origin {
     pub invocation: Invocation,
     /// Whether the program has yet to learn that the handler has asked for all recorded steps.
     is_replaying: AtomicBool,
+    /// The line that cancels the handler, if the queue had no room for it.
+    unsent_cancel: OnceLock<Vec<u8>>,
 }
 
 struct Running {
@@ -51,8 +53,12 @@ impl Program {
         }
     }
 
-    /// Tells the program, before the result of a step, if the invocation `id` has reached the end of its journal.
-    pub(super) async fn announce_live(&self, id: u64, origin: &Origin) {
+    /// Tells the program, before the result of a step, if the invocation `id` is cancelled or has reached the end of its journal.
+    pub(super) async fn announce(&self, id: u64, origin: &Origin) {
+        // Otherwise a suspended handler would take the end of its wait for a failure.
+        if let Some(line) = origin.unsent_cancel.get() {
+            let _ = self.output.send(line.clone()).await;
+        }
         if origin.is_replaying.load(Ordering::Relaxed) && origin.steps.marked_patches().is_none() {
             let _ = self.output.send(Output::Live { id }.line()).await;
             origin.is_replaying.store(false, Ordering::Relaxed);
@@ -104,8 +110,10 @@ impl Drop for CancelOnDrop<'_> {
         let CancelOnDrop(program, id) = *self;
         if let Some(running) = program.running.lock().remove(&id) {
             let quiet = running.origin.steps.is_interrupted();
-            // If the queue is full, the handler runs on and its result is ignored.
-            let _ = program.output.try_send(Output::Cancel { id, quiet }.line());
+            // If the queue is full, the handler runs on until a step returns, and its result is ignored.
+            if let Err(unsent) = program.output.try_send(Output::Cancel { id, quiet }.line()) {
+                let _ = running.origin.unsent_cancel.set(unsent.into_inner());
+            }
         }
     }
 }
@@ -174,6 +182,7 @@ impl Handlers for ProgramHandlers {
             steps,
             invocation,
             is_replaying: AtomicBool::new(patches.is_some()),
+            unsent_cancel: OnceLock::new(),
         });
         self.program.running.lock().insert(id, Running { origin, done });
         let _cancel = CancelOnDrop(&self.program, id);
@@ -184,5 +193,50 @@ impl Handlers for ProgramHandlers {
         }
         // The bridge is ending. That is no failure of the handler, and must not be committed as one.
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[tokio::test]
+    async fn cancellation_that_finds_the_queue_full_precedes_the_next_result() {
+        let (output, mut lines) = mpsc::channel(1);
+        let program = Arc::new(Program::new(output));
+        let handlers = ProgramHandlers {
+            pulse: None,
+            types: Vec::new(),
+            methods: Vec::new(),
+            durable: BTreeSet::new(),
+            blocks_when_parked: BTreeMap::new(),
+            program: program.clone(),
+        };
+        let mut invoked = handlers.invoke(Invocation {
+            entity: "order/1".to_owned(),
+            state: None,
+            method: "review".to_owned(),
+            payload: Vec::new(),
+            sender: String::new(),
+            timer: String::new(),
+            request_id: String::new(),
+            chain: Vec::new(),
+            traceparent: String::new(),
+            tracestate: String::new(),
+            deadline: tokio::time::Instant::now(),
+            is_read_only: false,
+            router: None,
+        });
+        assert!((&mut invoked).now_or_never().is_none());
+        let origin = program.origin(1).unwrap();
+        drop(invoked);
+        lines.try_recv().expect("the invocation fills the queue");
+
+        program.announce(1, &origin).await;
+        assert_eq!(
+            lines.try_recv().unwrap(),
+            Output::Cancel { id: 1, quiet: false }.line()
+        );
     }
 }
