@@ -171,6 +171,7 @@ def try_with_key(result):
 
 @app.entity("flow")
 class Flow:
+    @durable
     async def close_over(self, ctx):
         return [await ctx.run("pay", step_key) for _ in range(2)]
 
@@ -381,8 +382,9 @@ class Scenarios:
         await self.assert_fails(ErrorKind.FAILED, self.entities.call("flow/a", "impatient"), "timed out")
 
     async def test_steps_that_only_their_order_tells_apart_get_no_key(self):
-        call = self.entities.call("flow/a", "close_over")
-        await self.assert_fails(ErrorKind.FAILED, call, "occurs again without arguments")
+        # A cluster parks the request, and the kit fails it.
+        with self.assertRaisesRegex(EntityError, "occurs again without arguments"):
+            await self.entities.call("flow/a", "close_over")
 
     async def test_a_handler_that_has_dealt_with_an_error_is_cancelled(self):
         working = asyncio.ensure_future(self.entities.call("flow/a", "persist", request_id="r"))
