@@ -76,7 +76,12 @@ class ReleasedChartTest(InstalledTest):
         )
         apply = ["service", "apply", sandbox.write("cache.toml", text), "--force", "--wait"]
         sandbox.launch("apply", released, f"--endpoints={sandbox.endpoints}", *apply)
-        until("it is ready", lambda: sandbox.json("service", "list")["services"][0]["health"] == "ready")
+
+        def is_ready():
+            views = sandbox.json("service", "list")["services"]
+            return [view["service"]["status"]["health"] for view in views if view["service"]] == ["ready"]
+
+        until("it is ready", is_ready)
 
         def connect():
             selector = "--selector=holdfast.io/role=primary"
@@ -95,10 +100,7 @@ class ReleasedChartTest(InstalledTest):
         secrets = cluster.get(OWN, "secret", "holdfast-controller-tls", "holdfast-keyring")
         cluster.helm("upgrade", "holdfast", CHART, OWN, "--reuse-values", f"--set=image.tag={image.TAG}")
         cluster.wait_chart()
-        until(
-            "the new agent has attached",
-            lambda: sandbox.json("service", "list")["services"][0]["health"] == "ready",
-        )
+        until("the new agent has attached", is_ready)
         until("the listeners have Services", lambda: cluster.get(INSTANCES, "services")["items"])
         await_writes(load)
         load.stop()
