@@ -97,7 +97,10 @@ pub(super) fn restart_permit_holders(context: &Context<'_>, draft: &mut Draft<'_
         instance.has_permit() && instance.holds_ordinal() && instance.intent() == InstanceIntent::Same
     };
     if matches!(context.goal, Goal::Run(_)) {
-        for id in draft.ids(|instance| is_admitted(instance) && instance.state() != InstanceState::Lost) {
+        let mut ids = draft.ids(|instance| is_admitted(instance) && instance.state() != InstanceState::Lost);
+        // Otherwise the primary would hand over to a replica that is about to be disrupted too.
+        ids.sort_by_key(|id| *id == draft.group.replication.primary);
+        for id in ids {
             stop(
                 context,
                 draft,

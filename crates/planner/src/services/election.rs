@@ -202,9 +202,10 @@ pub(super) fn is_healthy(context: &Context<'_>, draft: &Draft<'_>, instance: &In
             probed(context, draft, instance.id).is_some_and(|role| role.role == REPLICA && role.linked)
         }
         Some(Election::Holdfast) => {
+            // A member that this pass has fenced for its restart still reports a link.
             let in_sync = replication
                 .member(instance.id)
-                .is_some_and(|member| member.in_sync && !member.leaving);
+                .is_some_and(|member| member.in_sync && !member.leaving && member.restart.is_none());
             in_sync
                 && confirmed(context, draft, instance.id, RoleAction::Follow).is_some_and(|role| role.linked)
         }

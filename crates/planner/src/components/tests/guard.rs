@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use checker::database::Loss;
 use machine::outcome::Empty;
 use service_machine::command::{Change, Restart};
+use service_machine::group::RolePhase;
 use service_machine::guard::{NO_PERMIT, action};
 use service_machine::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, SiteShare, WindowLimit};
 use service_machine::workload::{Component, PRIMARY, hook};
@@ -272,6 +273,24 @@ fn eviction_of_a_primary_is_admitted_after_a_switchover() {
         2,
         "restarted although nothing deleted it"
     );
+}
+
+#[test]
+fn primary_with_a_permit_restarts_after_its_replicas() {
+    let mut component = database(3, 1, &[]);
+    let roles = component.spec.roles.as_mut().expect("roles");
+    roles.position_survives_restart = true;
+    let mut world = World::running(&[component]);
+    let members @ [primary, first, second] = world.members();
+    let term = world.group().replication.term;
+    // The switchover has to choose a replica that gets a permit too.
+    assert!(!world.admit(primary).allowed);
+    world.until(|world| world.group().replication.phase() != RolePhase::Serving);
+    assert!(world.admit(first).allowed && world.admit(second).allowed);
+    world.until(|world| world.admit(primary).allowed);
+    world.settle();
+    assert_eq!(members.map(|id| world.instance(id).incarnation), [2; 3]);
+    assert_eq!(world.group().replication.term, term + 2);
 }
 
 #[test]
