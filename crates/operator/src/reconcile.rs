@@ -331,16 +331,27 @@ impl Pass<'_> {
         }
     }
 
-    /// An automatic rollback stalls the resource until its next edit, which outlasts the record of the failed plan.
+    /// An automatic rollback stalls the resource until its next edit, which outlasts the record of the failed plan. Any version after
+    /// the applied one is the rotation of a secret, which another value can repair too.
     async fn rollback(&self, view: &v1::ServiceView, old: &Status) -> Result<Option<State>, State> {
         let service = view.service.clone().unwrap_or_default();
         let applied = service.managed_by.map_or(0, |resource| resource.version);
-        if service.version == applied {
-            return Ok(None);
-        }
         let (reason, message) = old.state();
-        if reason == "RolledBack" && old.observed_generation.unsigned_abs() == self.marker.generation {
+        let is_same_generation = old.observed_generation.unsigned_abs() == self.marker.generation;
+        if service.version != applied && reason == "RolledBack" && is_same_generation {
             return Ok(Some(State::Stalled("RolledBack", message.to_owned())));
+        }
+        let failed_rotation = |reason: &str| {
+            let text = format!(
+                "a Secret's new value is not in effect: {reason}; change it again, or edit the resource"
+            );
+            State::Stalled("RotationFailed", text)
+        };
+        if !service.rotation_error.is_empty() {
+            return Ok(Some(failed_rotation(&service.rotation_error)));
+        }
+        if service.version == applied && service.last.is_none_or(|last| last.version == applied) {
+            return Ok(None);
         }
         let plans = self
             .tenant
@@ -355,6 +366,9 @@ impl Pass<'_> {
             .max_by_key(|plan| plan.id)
             .filter(|plan| plan.state() == v1::ChangeState::Failed);
         Ok(failed.map(|plan| {
+            if plan.version > applied {
+                return failed_rotation(&plan.reason);
+            }
             State::Stalled(
                 "RolledBack",
                 format!("{}; edit the resource to try again", plan.reason),

@@ -208,6 +208,18 @@ class OperatorTest(InstalledTest):
         self.installed.await_reason("shop", "web", "ServiceVanished")
         self.apply("web", sleeper(instances=3), "ServiceVanished")
 
+    def test_a_rotation_that_was_rolled_back_stalls_the_resource(self):
+        self.installed.set_secret("shop", "key", "good")
+        command = '[ "$KEY" != bad ] && exec sleep 1000'
+        self.apply("keyed", sleeper(command=command, secrets={"KEY": "key"}, update={}))
+        self.installed.set_secret("shop", "key", "bad")
+        self.installed.await_reason("shop", "keyed", "RotationFailed")
+        until("it runs", lambda: self.installed.await_reason("shop", "keyed", "RotationFailed")["ready"] == "1/1")
+        assert_stays(8, lambda: self.health("keyed"))
+        self.assertEqual(self.health("keyed"), "Degraded")
+        self.installed.set_secret("shop", "key", "better")
+        self.installed.await_reason("shop", "keyed", "Ready")
+
     def test_the_guard_knows_the_user_and_a_freeze_only_delays(self):
         guard = {"allow": ["kubernetes:admin", "token:kubernetes.shop", "user:admin"]}
         self.apply("guarded", sleeper(guard=guard))
