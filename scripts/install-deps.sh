@@ -122,6 +122,7 @@ need_kubernetes() {
     need_redis
     need_postgres
     need mariadbd mariadb-server
+    need nutcracker nutcracker
     need lua5.1 lua5.1
     need busybox busybox
     need containerd containerd

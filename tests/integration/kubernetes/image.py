@@ -27,7 +27,7 @@ MARIADB_PROGRAMS = (
 MARIADB_OTHERS = ["/usr/bin/my_print_defaults", "/usr/bin/resolveip", "/usr/sbin/mariadbd"]
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"
-PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli"]
+PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli", "nutcracker"]
 
 
 def copy_files(root: Path, programs: Sequence[str | Path], trees: Sequence[Path] = ()) -> None:
