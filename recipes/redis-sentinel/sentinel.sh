@@ -7,11 +7,13 @@ set -eu
 client() { remote -e -h "$HOLDFAST_ADDRESS" -p "$PORT" "$@"; }
 
 # Sentinel keeps its state in its configuration file. A replacement takes the ID of its predecessor, or the others would count
-# both towards a majority.
+# both towards a majority. Its epoch starts at the time: if all have lost their files, as Pods do, the next primary still needs
+# a higher epoch than any that Holdfast has seen.
 start() {
     umask 077
     address=$(resolve "$HOLDFAST_ADDRESS")
-    [ -e sentinel.conf ] || printf 'sentinel myid %040d\n' "$HOLDFAST_ORDINAL" >sentinel.conf
+    [ -e sentinel.conf ] ||
+        printf 'sentinel myid %040d\nsentinel current-epoch %s\n' "$HOLDFAST_ORDINAL" "$(date +%s)" >sentinel.conf
     sed -i '/^requirepass /d; /^user default /d; /^sentinel announce-ip /d' sentinel.conf
     printf '%s\n' "requirepass $(quoted "$REDISCLI_AUTH")" "sentinel announce-ip $address" >>sentinel.conf
     (until sh "$HOLDFAST_FILES/sentinel.sh" monitor 2>/dev/null; do sleep 0.2; done &)
