@@ -244,8 +244,18 @@ impl Cluster {
             let logs = self.run(&["service", "logs", &service.name]).await;
             let file = self.directory.join(format!("service-{}.log", service.name));
             fs::write(file, logs.unwrap_or_else(|error| error)).map_err(|error| error.to_string())?;
-            self.run(&["service", "delete", &service.name, "--yes", "--wait"])
-                .await?;
+            let deleted = self
+                .run(&["service", "delete", &service.name, "--yes", "--wait"])
+                .await;
+            // The copy of a drill deletes itself.
+            let remaining = self
+                .client
+                .services("")
+                .await
+                .map_err(|error| error.to_string())?;
+            if remaining.iter().any(|other| other.name == service.name) {
+                deleted?;
+            }
         }
         Ok(())
     }
