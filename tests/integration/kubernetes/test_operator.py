@@ -214,7 +214,10 @@ class OperatorTest(InstalledTest):
         self.apply("keyed", sleeper(command=command, secrets={"KEY": "key"}, update={}))
         self.installed.set_secret("shop", "key", "bad")
         self.installed.await_reason("shop", "keyed", "RotationFailed")
-        until("it runs", lambda: self.installed.await_reason("shop", "keyed", "RotationFailed")["ready"] == "1/1")
+        until(
+            "it runs",
+            lambda: self.installed.await_reason("shop", "keyed", "RotationFailed")["ready"] == "1/1",
+        )
         assert_stays(8, lambda: self.health("keyed"))
         self.assertEqual(self.health("keyed"), "Degraded")
         self.installed.set_secret("shop", "key", "better")
