@@ -66,6 +66,9 @@ Examples:
     },
     /// Prepare the controllers' StatefulSet of an earlier chart for an upgrade; the chart's hook runs this
     #[command(hide = true)]
+    #[command(after_help = "\
+Examples:
+  holdfast operator disable-rolling-updates holdfast holdfast-controller")]
     DisableRollingUpdates {
         /// The release's Kubernetes namespace
         #[arg(id = "kubernetes-namespace", value_name = "NAMESPACE")]
