@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
-use service_machine::workload::hook;
+use service_machine::workload::{Election, hook};
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
@@ -282,6 +282,21 @@ impl<'a> Coordinator<'a> {
         }
     }
 
+    /// Whether `part` would make a primary wait for acknowledgements that no replica can give yet. The group takes its new
+    /// size meanwhile.
+    fn awaits_first_replica(&self, group: &Group, part: &Spec) -> bool {
+        let acks = |part: &Spec| {
+            let roles = part.roles.as_ref()?;
+            (roles.election() == Election::Holdfast).then_some(roles.acks)
+        };
+        let current = self.all.part(group.version, &group.id.component);
+        current.and_then(acks) == Some(0)
+            && acks(part).is_some_and(|acks| acks > 0)
+            && group.started
+            && group.replication.phase() == RolePhase::Serving
+            && !group.replication.replicas().any(|replica| replica.in_sync)
+    }
+
     fn may_update(&mut self, group: &Group, retires: bool, changes: &Changes) -> bool {
         let all = self.all;
         let service = &self.all.service;
@@ -291,6 +306,9 @@ impl<'a> Coordinator<'a> {
         else {
             return false;
         };
+        if self.awaits_first_replica(group, part) {
+            return false;
+        }
         let changes_launch = || {
             all.part(group.version, &group.id.component)
                 .is_none_or(|old| part.changes_any(old))

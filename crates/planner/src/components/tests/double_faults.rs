@@ -46,6 +46,28 @@ fn raising_acks_needs_force_because_it_shrinks_the_quorum() {
 }
 
 #[test]
+fn primary_waits_for_acknowledgements_only_once_a_replica_can_give_them() {
+    for command in ["db", "newer"] {
+        let mut world = World::running(&[database(1, 0, &[])]);
+        let mut replicated = database(3, 1, &[]);
+        replicated.spec.launch.command = vec![command.to_owned()];
+        world.apply(&[replicated]);
+        let primary = world.primary();
+        world.until(|world| {
+            let version = world.instance(primary).version;
+            let has_replica = world
+                .group()
+                .replication
+                .replicas()
+                .any(|replica| replica.in_sync);
+            assert!(version == 1 || has_replica, "commits would hang");
+            version == 2
+        });
+        world.settle();
+    }
+}
+
+#[test]
 fn expelled_replica_that_is_promoted_hands_over_before_it_stops() {
     let mut world = World::running(&[database(3, 1, &[hook::MEMBER_LEAVE])]);
     let [old, first, second] = world.members();
