@@ -109,7 +109,14 @@ class OperatorTest(InstalledTest):
 
         until("the table is created", lambda: query("create table writes (key int)"))
         self.sandbox.output("service", "backup", "create", "shop/db", "--wait")
-        load = Load(connect)
+
+        def connect_writer():
+            # Nothing closes a connection to a Pod that is cut off. The failover benchmarks have this limit too.
+            client = connect()
+            client.timeout_s = 10
+            return client
+
+        load = Load(connect_writer)
         self.addCleanup(load.stop)
         node = installed.leading_agent()["spec"]["nodeName"]
         (member,) = [pod["metadata"] for pod in self.pods("db").values() if pod["spec"]["nodeName"] == node]

@@ -108,6 +108,8 @@ class RedisCluster:
 class Postgres:
     """One session of `psql`, which exits at the first error."""
 
+    timeout_s = TIMEOUT_S
+
     def __init__(self, psql: os.PathLike, address: str, login: str = "", database: str = "postgres") -> None:
         """`login` is USER:PASSWORD."""
         url = f"postgresql://{login or f'postgres:{PASSWORD}'}@{address}/{database}?gssencmode=disable"
@@ -129,7 +131,7 @@ class Postgres:
         self.child.stdin.write(f"{sql};\n\\echo END\n".encode())
         output = b""
         while not output.endswith(b"END\n"):
-            if not select.select([self.child.stdout], [], [], TIMEOUT_S)[0]:
+            if not select.select([self.child.stdout], [], [], self.timeout_s)[0]:
                 raise TimeoutError(f"no response to {sql}")
             if not (chunk := self.child.stdout.read(65536)):
                 raise DatabaseError(output.decode())
