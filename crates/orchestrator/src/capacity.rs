@@ -14,7 +14,7 @@ use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, S
 use crate::reconciler::hosts::Hosts;
 
 /// Whether the planner has looked for a host for the instance, and found none.
-fn is_unplaceable(instance: &Instance) -> bool {
+pub(crate) fn is_unplaceable(instance: &Instance) -> bool {
     instance.state() == InstanceState::Pending
         && instance.intent() == InstanceIntent::Same
         && (instance.unplaceable || has_unplaceable_text(instance))
@@ -43,11 +43,22 @@ struct Shape<'a> {
 
 /// Groups a service's unplaceable instances by their needs. The result lacks the namespace and the service's name.
 pub(crate) fn pending_instances(records: &ServiceRecords) -> Vec<v1::PendingInstances> {
+    group_by_needs(
+        records,
+        records.instances.iter().filter(|found| is_unplaceable(found)),
+    )
+}
+
+/// Like [`pending_instances`], for a caller that knows which instances are unplaceable.
+pub(crate) fn group_by_needs<'a>(
+    records: &'a ServiceRecords,
+    unplaceable: impl Iterator<Item = &'a Instance>,
+) -> Vec<v1::PendingInstances> {
     let Some(root) = records.spec() else {
         return Vec::new();
     };
     let mut shapes: BTreeMap<Shape<'_>, Option<v1::PendingInstances>> = BTreeMap::new();
-    for instance in records.instances.iter().filter(|found| is_unplaceable(found)) {
+    for instance in unplaceable {
         let own = records.part(instance.version, &instance.component);
         let Some(spec) = own.or_else(|| root.part(&instance.component)) else {
             continue;

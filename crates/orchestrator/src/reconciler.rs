@@ -15,7 +15,7 @@
 //! - `requests`: collects reconcile requests without blocking the sender.
 //! - `queue`: orders services by deadline.
 //! - `pass`: reconciles one service, and fences off earlier leaders.
-//! - `assignments`, `cache`: what a pass sends to hosts, and what it keeps for the next one.
+//! - `assignments`, `cache`, `residents`: what a pass sends to hosts, and what it keeps for the next one.
 //! - `rotation`: rolls out new versions of secrets.
 //! - `guard`: copies cluster policies to services, and audits the guard's events.
 //! - `hosts`: the agents' connections and status reports.
@@ -41,6 +41,7 @@ mod pass;
 mod prerequisite;
 mod queue;
 mod requests;
+mod residents;
 pub mod rotation;
 pub(crate) mod routes;
 pub(crate) mod topology;
@@ -78,7 +79,7 @@ pub struct ReconcilerState {
     /// Pending requests to reconcile services.
     pub requests: ReconcileRequests,
     /// The hosts that run instances.
-    pub hosts: Hosts,
+    pub hosts: Arc<Hosts>,
     /// Writes the manifests of backups.
     pub backup_hook: OnceLock<backup::BackupHook>,
     /// Finds the backup that a drill restores.
@@ -143,7 +144,7 @@ impl Scheduler {
         let known = services.hosts.known();
         let hosts = &core.map().hosts;
         for host in known {
-            if !hosts.iter().any(|entry| entry.id == host) {
+            if hosts.binary_search_by_key(&host, |entry| entry.id).is_err() {
                 services.hosts.remove(host);
             }
         }
@@ -233,10 +234,10 @@ impl Scheduler {
 
     fn finish_pass(&mut self, service: u32, wait: Option<Duration>, cache: ServiceCache) {
         if wait.is_some() && (cache.has_components() || cache.accepted.is_some()) {
-            self.caches.insert(service, cache)
+            self.caches.insert(service, cache);
         } else {
-            self.caches.remove(&service)
-        };
+            self.services.hosts.drop_news(service);
+        }
         let next = wait.map(|wait| Instant::now() + wait.min(RESYNC_INTERVAL));
         self.queue.finish(service, next);
     }

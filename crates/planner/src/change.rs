@@ -27,11 +27,14 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::change::{ChangePlan, DesiredState, PlanKind, PlanState};
-use service_machine::{Group, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
+use service_machine::{Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
 
+use crate::driver::Snapshot;
 use crate::reason::Reason;
+use crate::services::HostView;
 pub use dag::{Dag, PlanStep, Proposal, StepAction, StepState, dag, preview};
 pub(crate) use gates::Gates;
+pub(crate) use waves::WaveIndex;
 use waves::Waves;
 
 /// What the plans of a service ask of one group, or of a service without components.
@@ -69,6 +72,19 @@ pub(crate) struct Holds {
     pub(crate) moves: BTreeMap<u64, u64>,
 }
 
+/// What the holds of all groups of a component depend on, besides their own records and [`Changes::affected`].
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct CommonHolds {
+    /// Those of a group without instances.
+    holds: Holds,
+    /// `None` without waves.
+    is_halted: Option<bool>,
+    pauses_drain: bool,
+    kept_hosts: BTreeSet<u64>,
+    /// The plan's id.
+    rebalance: Option<u64>,
+}
+
 /// The plans of a service, as one pass sees them.
 pub(crate) struct Changes<'a> {
     all: &'a ServiceRecords,
@@ -91,14 +107,24 @@ pub(crate) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    pub(crate) fn new(all: &'a ServiceRecords) -> Changes<'a> {
+    /// See [`waves::derive`] for the `index` and the `changed` groups.
+    pub(crate) fn new(
+        snapshot: Snapshot<'a>,
+        hosts: &HostView,
+        index: &mut WaveIndex,
+        changed: &BTreeSet<GroupId>,
+    ) -> Changes<'a> {
+        let all = snapshot.all;
         let in_state = |state| all.plans.iter().filter(move |plan| plan.state() == state);
-        let rollout = rollout_plan(all);
+        let rollout = rollout_plan(snapshot);
+        if rollout.is_none() {
+            index.clear();
+        }
         Changes {
             all,
             components: rollout
                 .as_ref()
-                .map_or_else(Vec::new, |plan| waves::derive(all, plan)),
+                .map_or_else(Vec::new, |plan| waves::derive(all, plan, hosts, index, changed)),
             rollout,
             waives_restart: waives_restart(all),
             keeps_size: in_state(PlanState::Paused)
@@ -133,13 +159,43 @@ impl<'a> Changes<'a> {
         self.components.iter().find(|waves| waves.name == name)
     }
 
+    /// The groups whose holds may have changed although their records have not.
+    pub(crate) fn affected(&self) -> impl Iterator<Item = GroupId> {
+        self.components.iter().flat_map(|waves| {
+            waves.affected.iter().map(|shard| GroupId {
+                component: waves.name.to_owned(),
+                shard: *shard,
+            })
+        })
+    }
+
+    /// The groups whose primary hands over its role before its turn.
+    pub(crate) fn yielding(&self) -> impl Iterator<Item = GroupId> {
+        self.components.iter().filter_map(|waves| {
+            Some(GroupId {
+                component: waves.name.to_owned(),
+                shard: waves.yielding?,
+            })
+        })
+    }
+
+    pub(crate) fn common_holds(&self, component: &str) -> CommonHolds {
+        let mut group = Group::default();
+        group.id.component = component.to_owned();
+        group.id.shard = u32::MAX;
+        CommonHolds {
+            holds: self.holds(Some(&group), false),
+            is_halted: self.component(Some(&group)).map(|waves| waves.is_halted),
+            pauses_drain: self.pauses_drain,
+            kept_hosts: self.kept_hosts.clone(),
+            rebalance: self.rebalance.map(|plan| plan.id),
+        }
+    }
+
     /// Whether a group may begin its rollout. `None` if it is not one of the desired shards.
     pub(crate) fn may_begin(&self, group: &Group) -> Option<bool> {
-        let mut stale = self
-            .component(Some(group))?
-            .shard(group.id.shard)?
-            .stale()
-            .peekable();
+        let shard = self.component(Some(group))?.shard(group.id.shard)?;
+        let mut stale = shard.stale().peekable();
         Some(stale.peek().is_none() || stale.any(|member| !member.is_held))
     }
 
@@ -158,7 +214,7 @@ impl<'a> Changes<'a> {
         };
         if let Some(waves) = self.component(group) {
             let number = group.map_or(0, |group| group.id.shard);
-            for member in waves.shard(number).into_iter().flat_map(|shard| &shard.members) {
+            for member in waves.shard(number).into_iter().flat_map(|shard| shard.members) {
                 holds
                     .versions
                     .extend((member.is_stale && member.is_held).then_some(member.instance.id));
@@ -191,7 +247,8 @@ impl<'a> Changes<'a> {
 
 /// The open plan of an update or a restart. One that began below cluster version 14 may have none, and then gets a plan
 /// that is never stored.
-fn rollout_plan(all: &ServiceRecords) -> Option<Cow<'_, ChangePlan>> {
+fn rollout_plan(snapshot: Snapshot<'_>) -> Option<Cow<'_, ChangePlan>> {
+    let all = snapshot.all;
     if let Some(stored) = all
         .plans
         .iter()
@@ -201,13 +258,7 @@ fn rollout_plan(all: &ServiceRecords) -> Option<Cow<'_, ChangePlan>> {
     }
     let service = &all.service;
     let to = DesiredState::of(service);
-    let holders = all.instances.iter().filter(|instance| instance.holds_ordinal());
-    let instances = holders.map(|instance| (instance.version, instance.restarts));
-    let groups = all.groups.values().map(|group| (group.version, group.restarts));
-    let oldest = instances
-        .chain(groups)
-        .filter(|found| *found != (to.version, to.restarts))
-        .min();
+    let oldest = snapshot.census.total().oldest.0;
     let stable = service.status.last_good;
     let (version, restarts) =
         oldest.or((stable != 0 && stable != to.version).then_some((stable, to.restarts)))?;
@@ -252,7 +303,7 @@ fn parts(spec: &Spec) -> Vec<(&str, u32, &Spec)> {
 }
 
 /// The instances of a group, or with `None` of the whole service.
-fn instances_of<'a>(
+pub(crate) fn instances_of<'a>(
     all: &'a ServiceRecords,
     group: Option<&'a Group>,
 ) -> impl Iterator<Item = &'a Instance> + Clone {
@@ -262,7 +313,7 @@ fn instances_of<'a>(
 }
 
 /// Whether an instance is as available as it is meant to be.
-fn is_up(instance: &Instance) -> bool {
+pub(crate) fn is_up(instance: &Instance) -> bool {
     (instance.state() == InstanceState::Ready && !instance.is_reloading())
         || instance.intent() == InstanceIntent::Offline
 }
@@ -273,7 +324,7 @@ pub(crate) fn is_leaving(instance: &Instance) -> bool {
 }
 
 /// Whether a drain of the instance's host has to wait for the instance.
-fn needs_move(instance: &Instance) -> bool {
+pub(crate) fn needs_move(instance: &Instance) -> bool {
     let is_bound = instance.pinned || instance.state().should_run();
     is_leaving(instance)
         || (instance.holds_ordinal() && instance.intent() == InstanceIntent::Same && is_bound)

@@ -4,38 +4,55 @@
 //! groups together is reduced to one `Directive` per group, which `order` derives from the records: start, update
 //! and stop order, and whose turn it is to reshard or to back up. `summary` maintains the service's own status.
 //!
-//! A service can have thousands of groups, and a failover must not wait for all of them. [`ComponentPlanner`]
-//! therefore remembers what each group was last planned from, and skips those for which nothing has changed. That
-//! memory is only a cache: a new planner reaches the same decisions.
+//! A service can have tens of thousands of groups, and a failover must not wait for all of them. A pass therefore reads only
+//! the groups that have changed, and [`ComponentPlanner`] keeps what it needs of the others:
+//!
+//! ```text
+//!                      .--> census, waves --> rollout, gates, directives --.
+//! changed groups ------+--> occupancy -------------------------------------+--> the stages of each due group --> step
+//! (records, reports,   '--> agenda: which groups are due ------------------'
+//!  hosts)
+//! ```
+//!
+//! All of that is only a cache: a new planner counts every group as changed, and reaches the same decisions. In builds with
+//! debug assertions, `verify` checks that in every pass.
 
+mod agenda;
+mod occupancy;
 mod order;
+mod permit_queue;
+mod queue;
 mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
+mod verify;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use service_machine::group::RolePhase;
+use service_machine::guard::Gate;
+use service_machine::workload::Component;
 use service_machine::{
-    Desired, Group, GroupId, Instance, InstanceState, Operation, Service, ServiceRecords, Spec, Version,
-    Volume,
+    Desired, Group, GroupId, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume, VolumeId,
 };
 
-use crate::change::Holds;
+use crate::census::Census;
+use crate::change::{Holds, WaveIndex, needs_move};
 use crate::driver::{Outcome, Pass, Snapshot};
-use crate::services::permits::{self, PermitQueue};
-use crate::services::sites::SiteCounts;
+use crate::services::shortlist::SHORTLIST_ABOVE_HOSTS;
 use crate::services::volumes::plan_volumes;
-use crate::services::{ObservedHost, ServiceContext, ServiceInput, ServiceLimits, ServicePlan, plan_group};
-pub(crate) use order::{groups_of, has_all_shards};
+use crate::services::{
+    HostLoads, HostView, ReportChanges, ServiceContext, ServiceInput, ServiceLimits, ServicePlan, permits,
+    plan_group,
+};
+use agenda::Agenda;
+use occupancy::Occupancy;
+use order::Directives;
+pub use order::groups_of;
 
 /// Maximum number of groups planned in one pass.
 const GROUPS_PER_PASS: usize = 128;
 /// Maximum number of instance records in one step, apart from those of the last group.
 const INSTANCES_PER_STEP: usize = 256;
-/// Interval at which a group with a problem is planned even if nothing about it has changed.
-const RESYNC_INTERVAL_MS: u64 = 30_000;
 
 /// What the rest of the service allows one group to do.
 #[derive(Debug, Clone, PartialEq)]
@@ -71,8 +88,10 @@ pub(crate) struct Directive {
 pub struct ComponentInput<'a> {
     /// All records of the service.
     pub records: &'a ServiceRecords,
-    /// The registered hosts by id, each with its report on this service.
-    pub hosts: BTreeMap<u64, ObservedHost>,
+    /// The registered hosts, each with its report on this service.
+    pub hosts: HostView,
+    /// How the reports have changed since the previous pass, unless the hosts' roster has the reports.
+    pub reported: ReportChanges,
     /// The partition clock.
     pub now_ms: u64,
     /// The wall clock.
@@ -83,267 +102,210 @@ pub struct ComponentInput<'a> {
 /// planned last, call [`ComponentPlanner::mark_changed`] if only some groups have changed, and otherwise replace it.
 #[derive(Debug, Default)]
 pub struct ComponentPlanner {
-    /// The hosts in the previous pass. Planning changes none of the fields that are compared with the next pass.
-    hosts: BTreeMap<u64, ObservedHost>,
-    /// The directive with which each group was last planned, and when it has to be planned again.
-    planned: BTreeMap<GroupId, (Directive, u64)>,
-    /// Groups whose records, reports or hosts have changed since they were planned. They go first.
-    changed: BTreeSet<GroupId>,
-    /// The groups for which [`awaits_positions`] held when they were last planned.
-    awaiting: BTreeSet<GroupId>,
-    waiting: PermitQueue,
+    census: Census,
+    waves: WaveIndex,
+    occupancy: Occupancy,
+    loads: HostLoads,
+    agenda: Agenda,
 }
 
 impl ComponentPlanner {
     /// Makes the next passes plan these groups again.
     pub fn mark_changed(&mut self, groups: impl IntoIterator<Item = GroupId>) {
-        self.changed.extend(groups);
+        self.agenda.changed.extend(groups);
     }
 
     /// Plans the next step. Commit it with [`ServicePlan::take_reconcile`].
     pub fn plan(&mut self, input: ComponentInput<'_>, limits: &ServiceLimits) -> ServicePlan {
-        let all = input.records;
-        let now_ms = input.now_ms;
-        let wall_ms = input.wall_ms;
-        let mut plan = ServicePlan::default();
+        let ComponentInput {
+            records: all,
+            mut hosts,
+            reported,
+            now_ms,
+            wall_ms,
+        } = input;
         let Some(spec) = all.spec() else {
-            return plan;
+            return ServicePlan::default();
         };
-        let mut hosts = input.hosts;
-        self.detect_changes(all, &hosts);
-        count_instances(all, &mut hosts);
+        hosts.loads = std::mem::take(&mut self.loads);
+        let changed = self.catch_up(all, spec, &mut hosts, reported, now_ms);
         let snapshot = Snapshot {
             all,
             spec,
+            census: &self.census,
             limits,
             now_ms,
             wall_ms,
         };
         let mut status = summary::health(snapshot);
-        let pass = Pass::begin(snapshot, &hosts, &mut status);
-        let changes = &pass.changes;
+        let pass = Pass::begin(snapshot, &hosts, &mut self.waves, &changed, &mut status);
+        let directives = Directives::new(snapshot, &pass.changes);
+        self.agenda.review(snapshot, &directives, &pass.changes);
+        if cfg!(debug_assertions) {
+            verify::against_recomputation(&pass, &self.agenda, &self.occupancy, &hosts);
+        }
+
+        // These concern the committed records, and the occupancy is about to include what is planned.
+        let mut volumes = ServicePlan::default();
+        let on_host = |host: u64| self.occupancy.on_host(all, host);
+        let is_attached = |id: VolumeId| on_host(id.host).any(|instance| instance.volume_id() == Some(id));
+        plan_volumes(all, &hosts, is_attached, now_ms, &mut volumes);
+        let draining = hosts.roster().draining().iter().copied();
+        let drained = draining.filter(|host| on_host(*host).any(needs_move)).collect();
+
         let mut created = order::missing_groups(snapshot);
-        created.retain(|_| !changes.keeps_size);
-        let directives = order::directives(snapshot, &created, changes);
-        if self.planned.len() > directives.len() {
-            self.planned.retain(|id, _| all.groups.contains_key(id));
-            self.awaiting.retain(|id| all.groups.contains_key(id));
+        created.retain(|_| !pass.changes.keeps_size);
+        let mut groups = GroupPlanner {
+            snapshot,
+            hosts: &mut hosts,
+            occupancy: &mut self.occupancy,
+            gate: permits::gate(all, now_ms, wall_ms),
+        };
+        let mut plan = groups.plan_due(&mut self.agenda, &directives, &created);
+        plan.volumes.extend(volumes.volumes);
+        plan.removed_volumes.extend(volumes.removed_volumes);
+        volumes.wake_ms.into_iter().for_each(|at_ms| plan.wake(at_ms));
+        let outcome = Outcome {
+            step: summary::advance(snapshot, &mut status, &mut plan),
+            problems: Vec::from_iter(summary::problem(snapshot)),
+            status,
+            plan,
+            drained,
+        };
+        let plan = pass.finish(&hosts, outcome);
+        self.loads = hosts.loads;
+        plan
+    }
+
+    /// Counts the groups that have changed since the previous pass again, and returns them.
+    fn catch_up(
+        &mut self,
+        all: &ServiceRecords,
+        spec: &Spec,
+        hosts: &mut HostView,
+        reported: ReportChanges,
+        now_ms: u64,
+    ) -> BTreeSet<GroupId> {
+        let roster = hosts.roster().clone();
+        let has_new_roster = !self.agenda.has_roster(&roster);
+        let changed = self
+            .agenda
+            .take_changed(all, &roster, reported, &self.occupancy, now_ms);
+        self.census.update(all, spec, &changed);
+        for id in &changed {
+            let members = all.groups.get(id).into_iter().flat_map(|group| &group.instances);
+            self.occupancy
+                .set(id, members.filter_map(|id| all.instance(*id)), spec, hosts);
         }
-        let mut gate = permits::gate(all, now_ms, wall_ms);
-        for id in self.waiting.take_unblocked(all, gate.clone(), now_ms, &mut plan) {
-            self.planned.remove(&id);
+        if has_new_roster {
+            let fills_hosts = |component: &&Component| {
+                let instances = component.shards * component.spec.scaling.min;
+                roster.len() > SHORTLIST_ABOVE_HOSTS && instances as usize >= roster.len()
+            };
+            let large = spec.components.iter().filter(fills_hosts);
+            hosts.prepare_shortlists(large.map(|component| &component.spec.placement));
         }
-        let due = self.due_groups(&directives, now_ms, &mut plan);
+        changed
+    }
+}
+
+/// Plans the groups of one pass.
+struct GroupPlanner<'a> {
+    snapshot: Snapshot<'a>,
+    hosts: &'a mut HostView,
+    occupancy: &'a mut Occupancy,
+    gate: Gate,
+}
+
+impl GroupPlanner<'_> {
+    /// Plans the groups that are due and then the `created` ones, as far as one step allows.
+    fn plan_due(
+        &mut self,
+        agenda: &mut Agenda,
+        directives: &Directives<'_>,
+        created: &[Group],
+    ) -> ServicePlan {
+        let Snapshot { all, now_ms, .. } = self.snapshot;
+        let mut plan = ServicePlan::default();
+        let due = agenda.due(all, &self.gate, now_ms, GROUPS_PER_PASS + 1, &mut plan);
         let mut size = 0;
-        let mut sites = SiteCounts::new(spec, &hosts, &all.instances);
-        for (n, (_, group, directive)) in due.into_iter().enumerate() {
+        for (n, group) in due.into_iter().chain(created).enumerate() {
             if n >= GROUPS_PER_PASS || size >= INSTANCES_PER_STEP {
                 plan.wake(now_ms);
                 break;
             }
-            let service = ServiceContext {
-                spec,
-                gate: &mut gate,
-                sites: &sites,
-            };
-            let result = plan_one(snapshot, group, directive, &mut hosts, service);
-            self.waiting.update(&group.id, result.denied, now_ms, &mut plan);
-            let resync_ms = if group.status.reason.is_empty() {
-                u64::MAX
-            } else {
-                now_ms.saturating_add(RESYNC_INTERVAL_MS)
-            };
-            let at_ms = result.wake_ms.unwrap_or(u64::MAX).min(resync_ms);
-            self.planned.insert(group.id.clone(), (directive.clone(), at_ms));
-            plan.wake(at_ms);
-            if awaits_positions(group) {
-                self.awaiting.insert(group.id.clone());
-            } else {
-                self.awaiting.remove(&group.id);
-            }
-            match result.groups.first() {
-                Some(step) => {
-                    size += step.instances.len().max(1);
-                    sites.update(spec, &hosts, all, &step.instances);
-                    self.changed.insert(group.id.clone());
-                }
-                None => drop(self.changed.remove(&group.id)),
-            }
+            let directive = directives.of(group);
+            let result = self.plan_one(group, &directive);
+            agenda.record(self.snapshot, group, directive, &result, &mut plan);
+            size += result
+                .groups
+                .first()
+                .map_or(0, |step| step.instances.len().max(1));
             plan.groups.extend(result.groups);
             plan.volumes.extend(result.volumes);
             plan.removed_volumes.extend(result.removed_volumes);
         }
-        self.changed
-            .retain(|id| all.groups.contains_key(id) || created.iter().any(|group| group.id == *id));
-        plan_volumes(all, &hosts, now_ms, &mut plan);
-        let step = summary::advance(snapshot, &mut status, &mut plan);
-        let problems = Vec::from_iter(summary::problem(all));
-        let plan = pass.finish(
-            &hosts,
-            Outcome {
-                status,
-                step,
-                plan,
-                problems,
-            },
-        );
-        self.hosts = hosts;
         plan
     }
 
-    /// Returns the groups that have to be planned now, the most urgent first, and schedules a pass for the others.
-    fn due_groups<'a>(
-        &self,
-        directives: &'a [(&'a Group, Directive)],
-        now_ms: u64,
-        plan: &mut ServicePlan,
-    ) -> Vec<(u64, &'a Group, &'a Directive)> {
-        let mut due = Vec::new();
-        let mut in_order = self.planned.iter().peekable();
-        for (group, directive) in directives {
-            // Both are usually in the same order, which saves a search per group.
-            let planned = in_order
-                .next_if(|(id, _)| **id == group.id)
-                .map(|(_, planned)| planned);
-            match planned.or_else(|| self.planned.get(&group.id)) {
-                // A failover in a running group must not wait for groups that are still starting.
-                _ if self.changed.contains(&group.id) => {
-                    due.push((u64::from(!group.started), *group, directive))
-                }
-                Some((previous, at_ms)) if previous == directive && *at_ms > now_ms => plan.wake(*at_ms),
-                Some((_, at_ms)) => due.push((2 + now_ms.min(*at_ms), *group, directive)),
-                None => due.push((2 + now_ms, *group, directive)),
-            }
-        }
-        due.sort_by_key(|(priority, ..)| *priority);
-        due
-    }
-
-    /// Marks the groups whose hosts or reports differ from those of the previous pass.
-    fn detect_changes(&mut self, all: &ServiceRecords, hosts: &BTreeMap<u64, ObservedHost>) {
-        let liveness = |host: &ObservedHost| {
-            (
-                host.unreachable,
-                host.reachability_unknown,
-                host.silent_ms > 0,
-                host.agent_exited,
-                host.draining,
-            )
-        };
-        let mut changed_hosts: BTreeSet<u64> = self
-            .hosts
-            .keys()
-            .filter(|id| !hosts.contains_key(id))
-            .copied()
-            .collect();
-        let mut has_new_capacity = false;
-        let awaiting = self.awaiting.iter().filter_map(|id| all.groups.get(id));
-        let awaited: BTreeSet<u64> = awaiting.flat_map(|group| &group.instances).copied().collect();
-        for (id, host) in hosts {
-            let previous = self.hosts.get(id);
-            if previous
-                .is_none_or(|previous| liveness(previous) != liveness(host) || previous.labels != host.labels)
-            {
-                changed_hosts.insert(*id);
-                has_new_capacity |= host.is_reachable() && !host.draining && host.silent_ms == 0;
-            }
-            let Some(previous) = previous.filter(|previous| !Arc::ptr_eq(&previous.report, &host.report))
-            else {
-                continue;
-            };
-            let old = &previous.report.instances;
-            let new = &host.report.instances;
-            let ids = new.keys().chain(old.keys().filter(|id| !new.contains_key(id)));
-            let has_changed = |id: &&u64| match new.get(id).zip(old.get(id)) {
-                Some((new, old)) if awaited.contains(id) => new != old,
-                Some((new, old)) => !new.has_only_advanced(old),
-                None => true,
-            };
-            let changed = ids.filter(has_changed).filter_map(|id| all.instance(*id));
-            self.changed.extend(changed.map(Instance::group_id));
-        }
-        if !changed_hosts.is_empty() {
-            let affected = all
+    /// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
+    fn plan_one(&mut self, group: &Group, directive: &Directive) -> ServicePlan {
+        let Snapshot { all, spec, .. } = self.snapshot;
+        let records = group_records(all, group, directive);
+        let report = |instance: &Instance| {
+            let report = self
+                .hosts
+                .get(&instance.host)?
+                .report
                 .instances
-                .iter()
-                .filter(|instance| changed_hosts.contains(&instance.host));
-            self.changed.extend(affected.map(Instance::group_id));
-        }
-        if has_new_capacity {
-            self.planned.clear();
-        }
-    }
-}
-
-/// Whether a member's progress in the log can change the group's plan.
-fn awaits_positions(group: &Group) -> bool {
-    let mut members = group.replication.members.iter();
-    group.replication.phase() != RolePhase::Serving || members.any(|member| !member.in_sync || member.leaving)
-}
-
-/// Adds the service's instances to each host's load, and those that it has not launched yet to its starts.
-fn count_instances(all: &ServiceRecords, hosts: &mut BTreeMap<u64, ObservedHost>) {
-    // Every pass does this for all instances, and a slice is searched much faster than the map.
-    let (ids, mut hosts): (Vec<u64>, Vec<_>) = hosts.iter_mut().map(|(id, host)| (*id, host)).unzip();
-    for instance in &all.instances {
-        if let Ok(index) = ids.binary_search(&instance.host) {
-            let host = &mut hosts[index];
-            host.load += 1;
-            host.starting += usize::from(instance.state() == InstanceState::Provisioning);
-        }
-    }
-}
-
-/// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
-fn plan_one(
-    snapshot: Snapshot<'_>,
-    group: &Group,
-    directive: &Directive,
-    hosts: &mut BTreeMap<u64, ObservedHost>,
-    service: ServiceContext<'_>,
-) -> ServicePlan {
-    let Snapshot {
-        all,
-        limits,
-        now_ms,
-        wall_ms,
-        ..
-    } = snapshot;
-    let records = group_records(all, group, directive);
-    let report = |instance: &Instance| {
-        let report = hosts.get(&instance.host)?.report.instances.get(&instance.id)?;
-        Some((instance.id, report.clone()))
-    };
-    let input = ServiceInput {
-        records: &records,
-        hosts,
-        reports: &records.instances.iter().filter_map(report).collect(),
-        now_ms,
-        wall_ms,
-    };
-    let plan = plan_group(input, limits, group, directive, service);
-    let starts = |next: &&Instance| {
-        records
-            .instance(next.id)
-            .is_some_and(|old| !old.may_run() && old.incarnation != next.incarnation)
-    };
-    for started in plan.groups.iter().flat_map(|step| &step.instances).filter(starts) {
-        if let Some((host, spec)) = hosts
-            .get_mut(&started.host)
-            .zip(records.part(started.version, ""))
-        {
-            let launch = spec.launch_for(started.ordinal);
-            host.load += 1;
-            host.starting += 1;
-            host.free_cpu_milli = host.free_cpu_milli.saturating_sub(launch.cpu_milli);
-            host.free_memory_bytes = host.free_memory_bytes.saturating_sub(launch.memory_bytes);
-            host.ports.extend(launch.ports.iter().map(|port| port.port));
-            for (kind, free) in &mut host.free_devices {
-                *free = free.saturating_sub(launch.devices.get(kind).copied().unwrap_or(0));
+                .get(&instance.id)?;
+            Some((instance.id, report.clone()))
+        };
+        let input = ServiceInput {
+            records: &records,
+            hosts: self.hosts,
+            reports: &records.instances.iter().filter_map(report).collect(),
+            now_ms: self.snapshot.now_ms,
+            wall_ms: self.snapshot.wall_ms,
+        };
+        let service = ServiceContext {
+            spec,
+            gate: &mut self.gate,
+            sites: &self.occupancy.sites,
+        };
+        let plan = plan_group(input, self.snapshot.limits, group, directive, service);
+        let Some(step) = plan.groups.first().filter(|step| !step.instances.is_empty()) else {
+            return plan;
+        };
+        let is_unchanged = |old: &&Instance| step.instances.iter().all(|next| next.id != old.id);
+        let planned = records
+            .instances
+            .iter()
+            .filter(is_unchanged)
+            .chain(&step.instances);
+        self.occupancy.set(&group.id, planned, spec, self.hosts);
+        let starts = |next: &&Instance| {
+            records
+                .instance(next.id)
+                .is_some_and(|old| !old.may_run() && old.incarnation != next.incarnation)
+        };
+        for started in step.instances.iter().filter(starts) {
+            if let Some((host, spec)) = self
+                .hosts
+                .get_mut(started.host)
+                .zip(records.part(started.version, ""))
+            {
+                let launch = spec.launch_for(started.ordinal);
+                host.free_cpu_milli = host.free_cpu_milli.saturating_sub(launch.cpu_milli);
+                host.free_memory_bytes = host.free_memory_bytes.saturating_sub(launch.memory_bytes);
+                host.ports.extend(launch.ports.iter().map(|port| port.port));
+                for (kind, free) in &mut host.free_devices {
+                    *free = free.saturating_sub(launch.devices.get(kind).copied().unwrap_or(0));
+                }
             }
         }
+        plan
     }
-    plan
 }
 
 /// Presents a group as a service of its own.

@@ -9,14 +9,15 @@
 //! [`Pass::begin`] decides what concerns the whole service, from the committed records. The caller then plans the groups,
 //! of which a service without components has one, and [`Pass::finish`] assembles the step.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use service_machine::{Desired, Health, ServiceRecords, Spec, Status, Step};
+use service_machine::{Desired, GroupId, Health, ServiceRecords, Spec, Status, Step};
 
-use crate::change::{Changes, Gates};
+use crate::census::Census;
+use crate::change::{Changes, Gates, WaveIndex};
 use crate::reason::{self, Reason};
 use crate::rollout::{self, Transition};
-use crate::services::{ObservedHost, ServiceLimits, ServicePlan};
+use crate::services::{HostView, ServiceLimits, ServicePlan};
 
 /// What every part of a pass reads.
 #[derive(Clone, Copy)]
@@ -24,6 +25,7 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) all: &'a ServiceRecords,
     /// The desired spec of the whole service.
     pub(crate) spec: &'a Spec,
+    pub(crate) census: &'a Census,
     pub(crate) limits: &'a ServiceLimits,
     /// The partition clock.
     pub(crate) now_ms: u64,
@@ -42,9 +44,9 @@ impl Snapshot<'_> {
 
 /// The decisions for the whole service.
 pub(crate) struct Pass<'a> {
-    snapshot: Snapshot<'a>,
+    pub(crate) snapshot: Snapshot<'a>,
     pub(crate) changes: Changes<'a>,
-    gates: Gates,
+    pub(crate) gates: Gates,
     transition: Transition,
 }
 
@@ -56,16 +58,21 @@ pub(crate) struct Outcome {
     pub(crate) plan: ServicePlan,
     /// What is wrong with the instances, the most important first.
     pub(crate) problems: Vec<Reason>,
+    /// The draining hosts that have to wait for an instance, according to the committed records.
+    pub(crate) drained: BTreeSet<u64>,
 }
 
 impl<'a> Pass<'a> {
     /// Opens gates, and begins, ends or takes back the rollout in `status`, which has the desired number of instances.
+    /// The `changed` groups are those that have changed since `index` was last used.
     pub(crate) fn begin(
         snapshot: Snapshot<'a>,
-        hosts: &BTreeMap<u64, ObservedHost>,
+        hosts: &HostView,
+        index: &mut WaveIndex,
+        changed: &BTreeSet<GroupId>,
         status: &mut Status,
     ) -> Pass<'a> {
-        let mut changes = Changes::new(snapshot.all);
+        let mut changes = Changes::new(snapshot, hosts, index, changed);
         let gates = changes.gates(snapshot, hosts).with_prerequisite(snapshot.all);
         let transition = rollout::advance(snapshot, &gates, status);
         changes.awaits_traffic = gates.awaits_traffic;
@@ -82,27 +89,26 @@ impl<'a> Pass<'a> {
         }
     }
 
-    pub(crate) fn finish(self, hosts: &BTreeMap<u64, ObservedHost>, outcome: Outcome) -> ServicePlan {
+    pub(crate) fn finish(self, hosts: &HostView, mut outcome: Outcome) -> ServicePlan {
         let Snapshot { all, limits, .. } = self.snapshot;
-        let Outcome {
-            mut status,
-            mut step,
-            mut plan,
-            problems,
-        } = outcome;
         let transition = self.transition;
         for at_ms in transition.wake_ms.into_iter().chain(self.gates.wake_ms) {
-            plan.wake(at_ms);
+            outcome.plan.wake(at_ms);
         }
         let problems: Vec<Reason> = transition
             .held
             .into_iter()
             .chain(self.gates.prerequisite.clone())
-            .chain(problems)
+            .chain(std::mem::take(&mut outcome.problems))
             .collect();
-        let is_idle = step.instances.is_empty() && plan.groups.is_empty();
         self.changes
-            .advance(self.snapshot, hosts, &self.gates, &problems, is_idle, &mut plan);
+            .advance(self.snapshot, hosts, &self.gates, &problems, &mut outcome);
+        let Outcome {
+            mut status,
+            mut step,
+            plan,
+            ..
+        } = outcome;
 
         let mut reasons = Vec::from_iter(transition.notice);
         if self.snapshot.desired() == Desired::Running {

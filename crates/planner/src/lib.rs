@@ -7,6 +7,7 @@
 //! This crate must not read a clock, generate random numbers, do I/O, log, or iterate over an unordered map.
 
 pub mod balance;
+mod census;
 pub mod change;
 pub mod components;
 mod driver;
@@ -24,6 +25,7 @@ mod rollout_model;
 pub mod services;
 pub mod snapshots;
 pub mod split;
+mod sum;
 pub mod survivability;
 #[cfg(test)]
 mod testing;

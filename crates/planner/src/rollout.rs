@@ -16,11 +16,10 @@ mod rollback;
 use service_machine::drill::DRILL_OPERATION;
 use service_machine::group::BACKUP_OPERATION;
 use service_machine::{
-    Desired, Health, Instance, InstanceIntent, Operation, OperationState, Rollout, ServiceRecords, Status,
+    Desired, Health, Instance, Operation, OperationState, Rollout, ServiceRecords, Status,
 };
 
-use crate::change::{Gates, is_leaving};
-use crate::components::has_all_shards;
+use crate::change::Gates;
 use crate::driver::Snapshot;
 use crate::reason::Reason;
 pub(crate) use rollback::unreadable_entities;
@@ -106,9 +105,8 @@ fn holders(all: &ServiceRecords) -> impl Iterator<Item = &Instance> + Clone {
 }
 
 /// How many instances should be ready.
-fn expected_ready(all: &ServiceRecords, status: &Status) -> usize {
-    let offline = holders(all).filter(|instance| instance.intent() == InstanceIntent::Offline);
-    (status.instances as usize).saturating_sub(offline.count())
+fn expected_ready(snapshot: Snapshot<'_>, status: &Status) -> usize {
+    (status.instances as usize).saturating_sub(snapshot.census.total().instances.offline)
 }
 
 /// Whether a service without a rollout needs one.
@@ -117,12 +115,8 @@ fn is_needed(snapshot: Snapshot<'_>, gates: &Gates, is_proven: bool, status: &St
     // The rollout of a service with components also covers its resharding.
     let are_groups_behind = !snapshot.spec.components.is_empty()
         && ((is_proven && status.last_good != service.version)
-            || snapshot
-                .all
-                .groups
-                .values()
-                .any(|group| group.restarts != service.restarts));
-    gates.has_stale || are_groups_behind || (!is_proven && expected_ready(snapshot.all, status) > 0)
+            || snapshot.census.total().groups.unrestarted > 0);
+    gates.has_stale || are_groups_behind || (!is_proven && expected_ready(snapshot, status) > 0)
 }
 
 /// Begins a rollout of the desired version, in place of the one in progress.
@@ -205,7 +199,7 @@ fn end_if_complete(
     let service = &all.service;
     let is_plain = snapshot.spec.components.is_empty();
     let are_groups_done = is_plain || (status.health() == Health::Ready && are_groups_done(snapshot));
-    let expected = are_groups_done.then(|| expected_ready(all, status));
+    let expected = are_groups_done.then(|| expected_ready(snapshot, status));
     let Some(rollout) = &mut status.rollout else {
         return;
     };
@@ -213,19 +207,16 @@ fn end_if_complete(
         rollout.ready_ms = 0;
         return;
     };
-    let serving = holders(all)
-        .filter(|instance| instance.is_serving() && !instance.is_reloading() && rollout.includes(instance));
-    let is_ready = serving.clone().count() >= expected;
-    let ready_ms = serving.clone().map(|instance| instance.since_ms.max(1)).max();
-    let baked_ms = serving.map(|instance| {
-        let part = snapshot
-            .spec
-            .part(&instance.component)
-            .filter(|_| is_plain || !is_proven);
-        part.map_or(0, |part| instance.since_ms.saturating_add(part.update.bake_ms()))
+    let instances = &snapshot.census.total().instances;
+    let is_ready = instances.serving >= expected;
+    let ready_ms = instances.serving_since_ms.0.map(|since_ms| since_ms.max(1));
+    let baked_ms = snapshot.census.components().filter_map(|(name, counts)| {
+        let part = snapshot.spec.part(name).filter(|_| is_plain || !is_proven)?;
+        let since_ms = counts.instances.serving_since_ms.0?;
+        Some(since_ms.saturating_add(part.update.bake_ms()))
     });
     let baked_ms = baked_ms.max().unwrap_or(0);
-    let is_replaced = holders(all).all(|instance| rollout.includes(instance));
+    let is_replaced = instances.current == instances.holders;
     rollout.ready_ms = ready_ms.filter(|_| is_ready).unwrap_or(0);
     if is_ready && expected > 0 && baked_ms > snapshot.now_ms {
         transition.wake_ms = Some(baked_ms);
@@ -242,14 +233,10 @@ fn end_if_complete(
 }
 
 fn are_groups_done(snapshot: Snapshot<'_>) -> bool {
-    let all = snapshot.all;
-    let mut groups = all.groups.values();
-    groups.all(|group| {
-        group.version == all.service.version
-            && group.restarts == all.service.restarts
-            && group.status.rollout.is_none()
-    }) && has_all_shards(all, snapshot.spec)
-        && !all.instances.iter().any(is_leaving)
+    let total = snapshot.census.total();
+    total.groups.updated == total.groups.all
+        && snapshot.census.has_all_shards(snapshot.spec)
+        && total.instances.leaving == 0
 }
 
 /// The failure that has led to a rollback. It stays visible until that is complete.

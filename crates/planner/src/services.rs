@@ -40,6 +40,7 @@ mod election;
 mod eligibility;
 mod explain;
 mod exposure;
+mod host_view;
 mod in_flight;
 mod lifecycle;
 mod observe;
@@ -55,6 +56,7 @@ mod relocate;
 mod replace;
 mod restarts;
 mod scale;
+pub(crate) mod shortlist;
 pub(crate) mod sites;
 mod status;
 mod tasks;
@@ -65,11 +67,13 @@ mod upgrade;
 mod validation;
 pub(crate) mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::guard::Gate;
 use service_machine::{Desired, Group, GroupStep, ServiceRecords, Spec};
 
+use crate::census::Census;
+use crate::change::{WaveIndex, needs_move};
 use crate::components::Directive;
 use crate::driver::{Outcome, Pass, Snapshot};
 use crate::reason::{self, Reason};
@@ -77,6 +81,8 @@ pub use assignments::{Assignment, GroupAssignment, assignment, assignments, eras
 use context::{Context, Goal};
 use draft::{Draft, Finished};
 pub use explain::{Explanation, HostVerdict, PlacedService};
+pub(crate) use host_view::HostLoads;
+pub use host_view::{HostSource, HostView, ReportChanges, Roster};
 use in_flight::InFlightCounts;
 pub use observed::{
     HostReport, InstanceDetails, ObservedArchive, ObservedDirectory, ObservedHook, ObservedHost,
@@ -99,7 +105,7 @@ pub struct ServiceInput<'a> {
     /// All records of the service.
     pub records: &'a ServiceRecords,
     /// The registered hosts, by id.
-    pub hosts: &'a BTreeMap<u64, ObservedHost>,
+    pub hosts: &'a HostView,
     /// Reports by instance id. A missing entry means unknown.
     pub reports: &'a BTreeMap<u64, ObservedInstance>,
     /// The partition clock.
@@ -139,11 +145,18 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     let snapshot = Snapshot {
         all,
         spec,
+        census: &Census::of(all, spec),
         limits,
         now_ms: input.now_ms,
         wall_ms: input.wall_ms,
     };
-    let pass = Pass::begin(snapshot, input.hosts, &mut status);
+    let pass = Pass::begin(
+        snapshot,
+        input.hosts,
+        &mut WaveIndex::new(),
+        &BTreeSet::new(),
+        &mut status,
+    );
 
     let holds = pass.changes.holds(None, false);
     let context = Context::new(input, limits, spec, &holds, size.instances);
@@ -159,8 +172,12 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     } = draft.finish();
     step.load = (size.load != all.load).then(|| Box::new(size.load));
     if limits.features.volumes {
-        volumes::plan_volumes(all, input.hosts, input.now_ms, &mut plan);
+        volumes::plan_ungrouped_volumes(input, &mut plan);
     }
+    let draining = input.hosts.roster().draining();
+    let instances = all.instances.iter().filter(|instance| needs_move(instance));
+    let hosts = instances.map(|instance| instance.host);
+    let drained = hosts.filter(|id| draining.binary_search(id).is_ok()).collect();
     pass.finish(
         input.hosts,
         Outcome {
@@ -168,6 +185,7 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
             step,
             plan,
             problems,
+            drained,
         },
     )
 }

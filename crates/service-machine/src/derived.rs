@@ -13,6 +13,12 @@ impl Spec {
         self.components.iter().find(|component| component.name == name)
     }
 
+    /// The number of shards of all components.
+    pub fn shard_count(&self) -> usize {
+        let shards = self.components.iter().map(|component| component.shards as usize);
+        shards.sum()
+    }
+
     /// The spec of the instances of a component. An empty name selects the service itself.
     pub fn part(&self, component: &str) -> Option<&Spec> {
         match component {

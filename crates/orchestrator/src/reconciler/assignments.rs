@@ -3,56 +3,49 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::KeySpace;
-use planner::services::{Assignment, GroupAssignment, assignment, assignments, erased_directories};
+use planner::components::groups_of;
+use planner::services::{Assignment, GroupAssignment, assignment, erased_directories};
 use proto::v1;
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage, Tail, Task};
 use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::workload::{Election, hook};
-use service_machine::{Group, GroupId, InstanceState, Reconcile, ServiceRecords, Spec};
+use service_machine::{Group, GroupId, InstanceState, ServiceRecords, Spec};
 
 use super::hosts::{Hosts, wire_action};
+use super::residents::Residents;
 use super::wire::transcode;
 use crate::service_name;
-
-/// The hosts that have an instance or a volume of the service.
-pub(super) fn used_hosts(records: &ServiceRecords) -> BTreeSet<u64> {
-    let volumes = records.volumes.iter().map(|volume| volume.id.host);
-    let instances = records.instances.iter().map(|instance| instance.host);
-    instances.chain(volumes).collect()
-}
 
 /// The hosts whose assignments have changed. `Some` has the groups, if the change is limited to their orders and views.
 pub(super) type ChangedHosts = BTreeMap<u64, Option<BTreeSet<GroupId>>>;
 
-/// Sends assignments to the hosts in `used`, and to any other host that reports on the service. With `changed`,
-/// hosts that are not in it and already have an assignment are skipped. `restarts_locally` says whether the cluster
-/// version can record the agents' own restarts.
+/// The hosts that have an instance or a volume of the service, or that report on it.
+pub(super) fn all_hosts(hosts: &Hosts, space: &KeySpace, records: &ServiceRecords) -> ChangedHosts {
+    let volumes = records.volumes.iter().map(|volume| volume.id.host);
+    let instances = records.instances.iter().map(|instance| instance.host);
+    let all = instances.chain(volumes).chain(hosts.hosts_with(space.id.0));
+    all.map(|host| (host, None)).collect()
+}
+
+/// Sends assignments to the `targets`. `restarts_locally` says whether the cluster version can record the agents' own
+/// restarts.
 pub(super) fn send(
     hosts: &Hosts,
     space: &KeySpace,
     records: &ServiceRecords,
-    used: &BTreeSet<u64>,
-    changed: Option<&ChangedHosts>,
+    residents: &Residents,
+    targets: ChangedHosts,
     restarts_locally: bool,
 ) {
-    let mut targets = hosts.hosts_with(space.id.0);
-    targets.extend(used);
-    for host in targets {
+    for (host, groups) in targets {
         let Some(connection) = hosts.connection(host) else {
             continue;
         };
-        let groups = match changed
-            .filter(|_| connection.has_assignment(space.id.0))
-            .map(|changed| changed.get(&host))
-        {
-            Some(None) => continue,
-            Some(Some(groups)) => groups.as_ref(),
-            None => None,
-        };
+        let groups = groups.as_ref().filter(|_| connection.has_assignment(space.id.0));
         let hello = hosts.hello(host);
         let mut assigned = match groups.zip(hello.as_ref().filter(|hello| hello.accepts_partial)) {
             Some((groups, hello)) => for_groups(space, records, host, hello, groups),
-            None => for_host(space, records, host, hello.as_ref()),
+            None => for_host(space, records, residents, host, hello.as_ref()),
         };
         for order in assigned.orders.iter_mut().filter(|_| !restarts_locally) {
             order.restarts = None;
@@ -70,6 +63,7 @@ pub(super) fn send(
 #[derive(Default)]
 pub(super) struct GroupExcerpt {
     view: v1::GroupView,
+    is_discoverable: bool,
     /// By host and instance id.
     orders: BTreeMap<(u64, u64), Option<v1::Order>>,
 }
@@ -87,13 +81,14 @@ impl GroupExcerpt {
         });
         GroupExcerpt {
             view: view(records, group),
+            is_discoverable: group.stage() != Stage::Removed,
             orders: orders.collect(),
         }
     }
 
-    /// Whether both have the same instances on the same hosts.
-    pub(super) fn has_same_placement(&self, other: &GroupExcerpt) -> bool {
-        self.orders.keys().eq(other.orders.keys())
+    /// How the group appears to those that discover it, if it does.
+    pub(super) fn discovered(&self) -> Option<&v1::GroupView> {
+        self.is_discoverable.then_some(&self.view)
     }
 
     /// Whether a partial assignment can turn one into the other: the same instances have orders, and discover the same groups.
@@ -101,7 +96,7 @@ impl GroupExcerpt {
         fn discovered(order: &Option<v1::Order>) -> Option<&[String]> {
             Some(&order.as_ref()?.group.as_ref()?.discover)
         }
-        self.has_same_placement(other)
+        self.orders.keys().eq(other.orders.keys())
             && self
                 .orders
                 .values()
@@ -118,38 +113,17 @@ impl GroupExcerpt {
     }
 }
 
-/// The hosts that a step affects in other ways than a [`GroupExcerpt`] shows: those that discover its groups, and
-/// those of its volumes.
-pub(super) fn other_affected_hosts(records: &ServiceRecords, step: &Reconcile) -> BTreeSet<u64> {
-    let changed = step.groups.iter().map(|changed| &changed.group.id);
-    let components: BTreeSet<&String> = changed.map(|id| &id.component).collect();
-    let all = records
-        .versions
-        .iter()
-        .flat_map(|version| &version.spec.components);
-    let discovering = all.filter(|other| {
-        other
-            .after
-            .iter()
-            .chain(&other.discover)
-            .any(|name| components.contains(name))
-    });
-    let discovering: BTreeSet<&String> = discovering.map(|component| &component.name).collect();
-    let observers = records
-        .groups
-        .values()
-        .filter(|group| discovering.contains(&group.id.component));
-    let instances = observers
-        .flat_map(|group| &group.instances)
-        .filter_map(|id| records.instance(*id));
-    let volumes = step
-        .volumes
-        .iter()
-        .map(|volume| &volume.id)
-        .chain(&step.removed_volumes);
+/// The hosts of the instances that discover the groups of a component, in any version.
+pub(super) fn discovering_hosts(records: &ServiceRecords, component: &String) -> BTreeSet<u64> {
+    let versions = records.versions.iter();
+    let all = versions.flat_map(|version| &version.spec.components);
+    let discovering =
+        all.filter(|other| other.after.contains(component) || other.discover.contains(component));
+    let names: BTreeSet<&String> = discovering.map(|other| &other.name).collect();
+    let groups = names.into_iter().flat_map(|name| groups_of(records, name));
+    let instances = groups.flat_map(|group| &group.instances);
     instances
-        .map(|instance| instance.host)
-        .chain(volumes.map(|id| id.host))
+        .filter_map(|id| Some(records.instance(*id)?.host))
         .collect()
 }
 
@@ -157,12 +131,16 @@ pub(super) fn other_affected_hosts(records: &ServiceRecords, step: &Reconcile) -
 pub(super) fn for_host(
     space: &KeySpace,
     records: &ServiceRecords,
+    residents: &Residents,
     host: u64,
     hello: Option<&v1::HostHello>,
 ) -> v1::HostOrders {
     let is_kubernetes = hello.is_some_and(|hello| hello.drivers == [KUBERNETES_DRIVER]);
     let (namespace, name) = service_name(space);
-    let assigned = assignments(records, host);
+    let on_host = residents.on(records, host);
+    let assigned: Vec<Assignment> = on_host
+        .filter_map(|instance| assignment(records, instance))
+        .collect();
     let mut orders: Vec<v1::Order> = assigned
         .iter()
         .map(|assignment| order(&space.name, records, assignment, is_kubernetes))
@@ -172,10 +150,10 @@ pub(super) fn for_host(
     }
     let groups = || orders.iter().filter_map(|order| order.group.as_ref());
     let discovered: BTreeSet<&String> = groups().flat_map(|group| &group.discover).collect();
-    let all = records
-        .groups
-        .keys()
-        .filter(|id| discovered.contains(&id.component));
+    let all = discovered
+        .into_iter()
+        .flat_map(|name| groups_of(records, name))
+        .map(|group| &group.id);
     let own = assigned
         .iter()
         .filter_map(|assignment| Some(&assignment.group?.group.id));

@@ -6,23 +6,29 @@
 //! only change. Otherwise the revision log tells which groups have changed, so that a burst of admissions does not
 //! cost a full read each. After a change that can concern all groups, everything is read again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use machine::query::{HistoryQuery, QueryKind, QueryResult};
 use machine::record::{Space, kv};
 use machine::{Query, View, ViewError, execute_query};
+use node::KeySpace;
 use planner::components::ComponentPlanner;
+use planner::services::ServiceLimits;
 use prost::Message;
+use service_machine::change::PLANS;
 use service_machine::group::GROUPS;
 use service_machine::guard::{GUARD, GuardState};
 use service_machine::record::SERVICE;
+use service_machine::volume::VOLUMES;
 use service_machine::{
-    EntitySchemas, Family, Group, GroupId, GroupStep, Reconcile, Service, ServiceRecords, read,
+    EntitySchemas, Family, Group, GroupId, GroupStep, Instance, Reconcile, Service, ServiceRecords, read,
 };
 use tokio::task::JoinHandle;
 
-use super::assignments::{ChangedHosts, GroupExcerpt, other_affected_hosts, used_hosts};
+use super::assignments::{ChangedHosts, GroupExcerpt, all_hosts, discovering_hosts};
+use super::hosts::Hosts;
+use super::residents::Residents;
 
 /// Maximum size of the revision log that is read instead of all records.
 const HISTORY_BYTES: u64 = 1024 * 1024;
@@ -31,8 +37,7 @@ const HISTORY_BYTES: u64 = 1024 * 1024;
 #[derive(Default)]
 pub(super) struct ServiceCache {
     pub(super) records: ServiceRecords,
-    /// The hosts that have an instance or a volume in `records`.
-    pub(super) used_hosts: BTreeSet<u64>,
+    pub(super) residents: Residents,
     /// The revision of the key space at which `records` were read.
     revision: i64,
     pub(super) planner: ComponentPlanner,
@@ -41,7 +46,7 @@ pub(super) struct ServiceCache {
     /// The hosts whose assignments may have changed since they were last sent; `None` for all.
     pub(super) changed_hosts: Option<ChangedHosts>,
     /// The limits under which the assignments were last sent.
-    pub(super) limits: Option<planner::services::ServiceLimits>,
+    limits: Option<ServiceLimits>,
     /// The task that is writing a backup's manifest.
     pub(super) manifest: Option<JoinHandle<()>>,
     pub(super) errands: super::errands::Errands,
@@ -70,7 +75,7 @@ impl ServiceCache {
             && read::service(view, space)?.is_some_and(|service| service.generation == expected)
             && step.as_ref().is_none_or(|step| step.step.version == 0);
         if !is_current {
-            let Some(changed) = self.changed_groups(view, space, revision)? else {
+            let Some(changed) = self.changed_groups(view, space, revision, step.as_ref())? else {
                 let mut records = read::service_records(view, space)?;
                 if let Some(records) = records.as_mut().filter(|records| {
                     records
@@ -81,7 +86,7 @@ impl ServiceCache {
                     records.schemas = entity_schemas(view, space)?;
                 }
                 return Ok(records.map(|records| ServiceCache {
-                    used_hosts: used_hosts(&records),
+                    residents: Residents::of(&records),
                     records,
                     revision,
                     manifest: self.manifest,
@@ -91,7 +96,7 @@ impl ServiceCache {
                 }));
             };
             self.planner.mark_changed(changed.iter().cloned());
-            step = Some(step_of(changed));
+            step = Some(with_groups(step.unwrap_or_default(), changed));
         }
         if let Some(step) = step {
             self.read_step(view, space, &step)?;
@@ -102,41 +107,84 @@ impl ServiceCache {
 
     /// Reads what `step` has changed, and notes the hosts that this concerns.
     fn read_step(&mut self, view: &dyn View, space: Space, step: &Reconcile) -> Result<(), ViewError> {
-        let ids = step.groups.iter().map(|changed| &changed.group.id);
-        let excerpts = ids.map(|id| (id, GroupExcerpt::new(&self.records, id)));
-        let excerpts: Vec<(&GroupId, GroupExcerpt)> = excerpts.collect();
+        let mut excerpts = Vec::new();
+        for id in step.groups.iter().map(|changed| &changed.group.id) {
+            members(&self.records, id).for_each(|instance| self.residents.remove(instance));
+            excerpts.push((id, GroupExcerpt::new(&self.records, id)));
+        }
         read::refresh(view, space, &mut self.records, step)?;
-        let mut affected = other_affected_hosts(&self.records, step);
-        let mut has_same_hosts = step.volumes.is_empty() && step.removed_volumes.is_empty();
-        for (id, before) in excerpts {
-            let after = GroupExcerpt::new(&self.records, id);
-            let hosts = after.changed_hosts(&before);
-            if !after.has_same_entries(&before) {
-                affected.extend(hosts);
-            } else if let Some(changed) = &mut self.changed_hosts {
-                for host in hosts {
-                    if let Some(groups) = changed.entry(host).or_insert(Some(BTreeSet::new())) {
-                        groups.insert(id.clone());
-                    }
+        let mut unneeded = ChangedHosts::new();
+        let changed = self.changed_hosts.as_mut().unwrap_or(&mut unneeded);
+        let mut note = |hosts: &BTreeSet<u64>, only: Option<&GroupId>| {
+            for host in hosts {
+                match (changed.entry(*host).or_insert(Some(BTreeSet::new())), only) {
+                    (Some(groups), Some(id)) => drop(groups.insert(id.clone())),
+                    (groups, _) => *groups = None,
                 }
             }
-            has_same_hosts &= after.has_same_placement(&before);
+        };
+        let mut discovering = BTreeMap::new();
+        for (id, before) in excerpts {
+            members(&self.records, id).for_each(|instance| self.residents.insert(instance));
+            let after = GroupExcerpt::new(&self.records, id);
+            note(
+                &after.changed_hosts(&before),
+                after.has_same_entries(&before).then_some(id),
+            );
+            if after.discovered() != before.discovered() {
+                let hosts = discovering.entry(&id.component);
+                let hosts = hosts.or_insert_with(|| discovering_hosts(&self.records, &id.component));
+                note(hosts, after.discovered().and(before.discovered()).map(|_| id));
+            }
         }
-        if !has_same_hosts {
-            self.used_hosts = used_hosts(&self.records);
-        }
-        if let Some(changed) = &mut self.changed_hosts {
-            changed.extend(affected.into_iter().map(|host| (host, None)));
-        }
+        let volumes = step
+            .volumes
+            .iter()
+            .map(|volume| &volume.id)
+            .chain(&step.removed_volumes);
+        note(&volumes.map(|id| id.host).collect(), None);
         Ok(())
     }
 
-    /// The groups that have changed up to `revision`. `None` if anything else has, or if that is not known.
+    /// Returns the hosts that have to be sent their assignments, and forgets them. The `arrived` ones may lack any.
+    pub(super) fn take_targets(
+        &mut self,
+        hosts: &Hosts,
+        space: &KeySpace,
+        arrived: BTreeSet<u64>,
+        limits: ServiceLimits,
+    ) -> ChangedHosts {
+        let has_same_limits = self.limits.replace(limits) == Some(limits);
+        let changed = self.changed_hosts.replace(ChangedHosts::new());
+        let Some(mut targets) = changed.filter(|_| has_same_limits) else {
+            return all_hosts(hosts, space, &self.records);
+        };
+        let service = space.id.0;
+        let lacks_assignment = |host: &u64| {
+            let is_concerned =
+                self.residents.uses(&self.records, *host) || hosts.report(*host, service).is_some();
+            is_concerned
+                && hosts
+                    .connection(*host)
+                    .is_some_and(|connection| !connection.has_assignment(service))
+        };
+        targets.extend(
+            arrived
+                .into_iter()
+                .filter(lacks_assignment)
+                .map(|host| (host, None)),
+        );
+        targets
+    }
+
+    /// The groups that have changed up to `revision`. `None` if anything else has, apart from what the committed `step`
+    /// names, or if that is not known.
     fn changed_groups(
         &self,
         view: &dyn View,
         space: Space,
         revision: i64,
+        step: Option<&Reconcile>,
     ) -> Result<Option<BTreeSet<GroupId>>, ViewError> {
         if !self.has_components() || revision <= self.revision || !self.has_same_rules(view, space)? {
             return Ok(None);
@@ -166,7 +214,12 @@ impl ServiceCache {
                 _ if kv.key == SERVICE || kv.key == GUARD => None,
                 // The cache holds neither of them.
                 _ if is_in(Family::Event) || is_in(Family::Endpoint) => None,
-                Some(id) => Some(self.records.instance(id).map(|instance| instance.group_id())),
+                _ if step.is_some_and(|step| is_read_again(step, &kv.key)) => None,
+                // The record of a new instance's group has changed too.
+                Some(id) => self
+                    .records
+                    .instance(id)
+                    .map(|instance| Some(instance.group_id())),
                 None if kv.key.starts_with(GROUPS.0) && !event.delete => {
                     Some(Group::decode(kv.value).ok().map(|group| group.id))
                 }
@@ -211,8 +264,29 @@ fn entity_schemas(view: &dyn View, space: Space) -> Result<EntitySchemas, ViewEr
     Ok(schemas)
 }
 
-/// A step that names these groups, and nothing else.
-fn step_of(ids: BTreeSet<GroupId>) -> Reconcile {
+fn members<'a>(records: &'a ServiceRecords, id: &GroupId) -> impl Iterator<Item = &'a Instance> + use<'a> {
+    let ids = records
+        .groups
+        .get(id)
+        .into_iter()
+        .flat_map(|group| &group.instances);
+    ids.filter_map(|id| records.instance(*id))
+}
+
+/// Whether the plan, operation or volume with this key is read again after `step`.
+fn is_read_again(step: &Reconcile, key: &[u8]) -> bool {
+    let mut volumes = step
+        .volumes
+        .iter()
+        .map(|volume| &volume.id)
+        .chain(&step.removed_volumes);
+    (key.starts_with(PLANS.0) && !step.plans.is_empty())
+        || (Family::Operation.number(key).is_some() && !step.step.operations.is_empty())
+        || (key.starts_with(VOLUMES.0) && volumes.any(|id| id.key() == key))
+}
+
+/// Makes `step` name these groups instead of its own.
+fn with_groups(step: Reconcile, ids: BTreeSet<GroupId>) -> Reconcile {
     let groups = ids.into_iter().map(|id| GroupStep {
         group: Group {
             id,
@@ -222,7 +296,7 @@ fn step_of(ids: BTreeSet<GroupId>) -> Reconcile {
     });
     Reconcile {
         groups: groups.collect(),
-        ..Reconcile::default()
+        ..step
     }
 }
 

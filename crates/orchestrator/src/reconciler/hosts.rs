@@ -15,39 +15,44 @@
 //! - An instance's status is taken only from the host that the records assign it to.
 
 mod connection;
+mod index;
 mod occupancy;
 mod report;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use machine::record::meta::{ClusterMap, Host, service_space};
-use node::{Core, KeySpace};
+use machine::record::meta::Host;
 use parking_lot::Mutex;
-use planner::services::{HostReport, ObservedHost, ObservedInstance, Utilization, join_sites};
+use planner::services::{HostReport, ObservedInstance};
 use proto::v1;
+use service_machine::Instance;
 use service_machine::policy::KUBERNETES_DRIVER;
-use service_machine::{Instance, Spec};
 use tokio::time::Instant;
 
 pub use connection::{HostConnection, PendingSession};
+pub use index::HostNews;
+use index::ReportIndex;
 pub use occupancy::Occupancy;
 pub use report::wire_action;
 use report::{ServiceReport, Usage};
+use view::SharedRoster;
 
 /// How long a host may be disconnected before it counts as unreachable. Broken streams reconnect sooner.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
-/// How long the other hosts of a site that was cut off have to follow the first one that returns.
-const SITE_RETURN_GRACE: Duration = Duration::from_secs(10);
 
-/// How long a host counts as silent once its driver fails. It exceeds any timeout, because the agent has waited already.
-const DRIVER_SILENCE_MS: u64 = u32::MAX as u64;
-
-/// This controller's view of the hosts.
+/// This controller's view of the hosts. Its locks are taken in the order of their fields.
 pub struct Hosts {
     started_at: Instant,
+    roster: Mutex<Option<SharedRoster>>,
     known: Mutex<BTreeMap<u64, HostState>>,
+    /// It is updated while `known` is locked.
+    index: Mutex<ReportIndex>,
+    /// Incremented, while `known` is locked, whenever a host connects, disconnects, falls silent or is heard again.
+    connection_changes: AtomicU64,
     /// Shared by all hosts that report nothing about a service.
     empty_report: Arc<HostReport>,
 }
@@ -70,7 +75,7 @@ struct HostState {
     reports: BTreeMap<u32, ServiceReport>,
     /// What the orphans that no service of this cluster can adopt use, by key space id.
     foreign: BTreeMap<u32, Usage>,
-    /// The sum over all reports. It is cached because every pass reads it for every host.
+    /// The sum over all reports.
     total: Usage,
 }
 
@@ -78,7 +83,10 @@ impl Default for Hosts {
     fn default() -> Hosts {
         Hosts {
             started_at: Instant::now(),
+            roster: Mutex::default(),
             known: Mutex::default(),
+            index: Mutex::default(),
+            connection_changes: AtomicU64::default(),
             empty_report: Arc::default(),
         }
     }
@@ -109,10 +117,22 @@ impl Hosts {
             foreign: BTreeMap::new(),
             total: Usage::default(),
         };
-        if let Some(old) = self.known.lock().insert(host, state) {
-            old.close();
-        }
+        let mut hosts = self.known.lock();
+        let old = hosts.insert(host, state);
+        self.discard(host, old);
+        self.index.lock().connect(host);
         connection
+    }
+
+    /// Closes the connection of a state that has been replaced or removed, and drops its reports.
+    fn discard(&self, host: u64, old: Option<HostState>) {
+        self.connection_changes.fetch_add(1, Ordering::SeqCst);
+        let Some(old) = old else { return };
+        old.close();
+        let mut index = self.index.lock();
+        for (service, report) in &old.reports {
+            index.replace(*service, host, Some(&report.content), None);
+        }
     }
 
     /// Closes a connection. Marks the host as disconnected unless it has already reconnected.
@@ -122,6 +142,7 @@ impl Hosts {
         if let Some(state) = hosts.get_mut(&host).filter(|state| state.is_on(connection)) {
             state.has_exited = state.silent_since.is_none();
             state.connection = Err(*state.silent_since.get_or_insert_with(Instant::now));
+            self.connection_changes.fetch_add(1, Ordering::SeqCst);
         }
     }
 
@@ -137,9 +158,8 @@ impl Hosts {
 
     /// Evicts a host that was removed from the cluster. If its agent still runs, it registers as a new host.
     pub fn remove(&self, host: u64) {
-        if let Some(state) = self.known.lock().remove(&host) {
-            state.close();
-        }
+        let mut hosts = self.known.lock();
+        self.discard(host, hosts.remove(&host));
     }
 
     /// Returns the hosts that are connected to this controller.
@@ -149,27 +169,16 @@ impl Hosts {
         connected.map(|(host, _)| *host).collect()
     }
 
-    /// Whether a host is connected to this controller.
-    pub fn is_connected(&self, host: u64) -> bool {
-        self.known
-            .lock()
-            .get(&host)
-            .is_some_and(|state| state.connection.is_ok())
-    }
-
     /// Whether a host has had no connection for at least [`RECONNECT_GRACE`].
     pub fn is_unreachable(&self, host: u64) -> bool {
-        let since = match self.known.lock().get(&host) {
-            Some(HostState {
-                connection: Ok(_), ..
-            }) => return false,
-            Some(HostState {
-                connection: Err(since),
-                ..
-            }) => *since,
-            None => self.started_at,
-        };
-        since.elapsed() >= RECONNECT_GRACE
+        let since = self.disconnected_at(self.known.lock().get(&host));
+        since.is_some_and(|since| since.elapsed() >= RECONNECT_GRACE)
+    }
+
+    fn disconnected_at(&self, state: Option<&HostState>) -> Option<Instant> {
+        state.map_or(Some(self.started_at), |state| {
+            state.connection.as_ref().err().copied()
+        })
     }
 
     /// Stores a host's status report for one service. Returns whether it is routine: only positions have advanced.
@@ -179,16 +188,27 @@ impl Hosts {
             return false;
         };
         let space = report.space;
+        let mut index = self.index.lock();
         if report.partial {
-            return state
-                .reports
-                .get_mut(&space)
-                .is_some_and(|known| known.update(report));
+            let Some(known) = state.reports.get_mut(&space) else {
+                return false;
+            };
+            let reported = report.positions.len() + report.instances.len();
+            let changed = known.update(report);
+            if let Some(news) = index.news.get_mut(&space) {
+                news.reported.instances.extend(&changed);
+                news.reported
+                    .advanced
+                    .extend((reported > changed.len()).then_some(host));
+            }
+            return changed.is_empty();
         }
         let content = |state: &HostState| Some(state.reports.get(&space)?.content.clone());
         let before = content(state);
         state.record(report);
-        let both = content(state).zip(before);
+        let after = content(state);
+        index.replace(space, host, before.as_deref(), after.as_deref());
+        let both = after.zip(before);
         both.is_some_and(|(after, before)| after != before && after.has_only_advanced(&before))
     }
 
@@ -196,6 +216,9 @@ impl Hosts {
     pub fn record_foreign_report(&self, host: u64, report: v1::HostFacts) {
         if let Some(state) = self.known.lock().get_mut(&host) {
             let space = report.space;
+            if let Some(own) = state.reports.get(&space) {
+                self.index.lock().replace(space, host, Some(&own.content), None);
+            }
             state.forget(space);
             let usage = ServiceReport::new(report).usage;
             state.total.add(&usage);
@@ -253,121 +276,15 @@ impl Hosts {
         (total.cpu_milli, total.memory_bytes, counts.collect())
     }
 
-    /// Returns the planner's observed state of each host in the cluster map, with its report on one service.
-    pub fn observe(&self, map: &[Host], service: u32) -> BTreeMap<u64, ObservedHost> {
-        let hosts = map.iter().map(|host| (host.id, self.observe_host(host, service)));
-        hosts.collect()
+    /// Returns what has happened since the last call for this service, and collects that from now on. Call it before
+    /// reading the reports, so that no change is missed.
+    pub fn take_news(&self, service: u32) -> HostNews {
+        std::mem::take(self.index.lock().news.entry(service).or_default())
     }
 
-    /// Like [`Hosts::observe`], with what the hosts inherit from their sites.
-    pub fn observe_sites(&self, map: &ClusterMap, service: u32) -> BTreeMap<u64, ObservedHost> {
-        let mut hosts = self.observe(&map.hosts, service);
-        join_sites(&map.sites, &mut hosts);
-        // Only now, because failed engines do not mean that a site is cut off.
-        for host in hosts
-            .values_mut()
-            .filter(|host| !host.report.driver_error.is_empty())
-        {
-            host.unreachable = true;
-            host.silent_ms = host.silent_ms.max(DRIVER_SILENCE_MS);
-        }
-        hosts
-    }
-
-    /// Like [`Hosts::observe_sites`], and finds the services that the placement rules of `spec` name.
-    pub fn observe_service(
-        &self,
-        core: &Core,
-        space: &KeySpace,
-        spec: Option<&Spec>,
-    ) -> BTreeMap<u64, ObservedHost> {
-        let map = core.map();
-        let mut hosts = self.observe_sites(&map, space.id.0);
-        if let Some(allowances) = map.allowances(crate::service_name(space).0) {
-            for host in hosts.values_mut() {
-                host.is_forbidden = !allowances.allows_site(host.site_name());
-            }
-        }
-        let components = spec.iter().flat_map(|spec| &spec.components);
-        let rules = components
-            .map(|component| &component.spec)
-            .chain(spec)
-            .map(|part| &part.placement);
-        let names: BTreeSet<&String> = rules
-            .flat_map(|rule| rule.colocate_with.iter().chain(&rule.separate_from))
-            .collect();
-        for name in names {
-            let Ok(neighbor) = core.key_space(&service_space(crate::service_name(space).0, name)) else {
-                continue;
-            };
-            let known = self.known.lock();
-            for (id, host) in &mut hosts {
-                let report = known.get(id).and_then(|state| state.reports.get(&neighbor.id.0));
-                if report.is_some_and(|report| report.usage.running > 0) {
-                    host.neighbors.insert(name.clone());
-                }
-            }
-        }
-        hosts
-    }
-
-    fn observe_host(&self, host: &Host, service: u32) -> ObservedHost {
-        let unreachable = self.is_unreachable(host.id);
-        let registered = ObservedHost {
-            name: host.name.clone(),
-            labels: host.labels.clone(),
-            free_cpu_milli: host.cpu_milli,
-            free_memory_bytes: host.memory_bytes,
-            unreachable,
-            draining: host.leaving,
-            ..ObservedHost::default()
-        };
-        let hosts = self.known.lock();
-        let Some(state) = hosts.get(&host.id) else {
-            return ObservedHost {
-                reachability_unknown: !unreachable,
-                ..registered
-            };
-        };
-        let used = &state.total;
-        let report = state.reports.get(&service);
-        let free = |(kind, count): (&String, &u32)| {
-            (
-                kind.clone(),
-                count.saturating_sub(used.devices.get(kind).copied().unwrap_or(0)),
-            )
-        };
-        ObservedHost {
-            free_cpu_milli: host.cpu_milli.saturating_sub(used.cpu_milli),
-            free_memory_bytes: host.memory_bytes.saturating_sub(used.memory_bytes),
-            starting: used.starting,
-            stopping: used.stopping,
-            silent_ms: state
-                .silent_since
-                .map_or(0, |since| (since.elapsed().as_millis() as u64).max(1)),
-            agent_exited: state.has_exited,
-            legacy: state.hello.protocol == 0,
-            ignores_secrets: state.hello.protocol < 2,
-            lacks_protocol_4: state.hello.protocol < 4,
-            lacks_protocol_5: state.hello.protocol < 5,
-            drivers: state.hello.drivers.clone(),
-            driver_errors: state.hello.driver_errors.clone(),
-            ports: used.ports.keys().copied().collect(),
-            free_devices: state.hello.devices.iter().map(free).collect(),
-            report: report
-                .map_or(&self.empty_report, |report| &report.content)
-                .clone(),
-            other_instances: used.running - report.map_or(0, |report| report.usage.running),
-            utilization: state.hello.utilization.map(|used| Utilization {
-                cpu: used.cpu_percent,
-                memory: used.memory_percent,
-                disk: used.disk_percent,
-            }),
-            just_connected: state
-                .returned_at
-                .is_some_and(|at| at.elapsed() < SITE_RETURN_GRACE),
-            ..registered
-        }
+    /// Stops collecting news for a service.
+    pub fn drop_news(&self, service: u32) {
+        self.index.lock().news.remove(&service);
     }
 
     /// Returns the hello of a host that is or was connected to this controller.
@@ -403,6 +320,7 @@ impl Hosts {
         // Counted back from now, so that a pause of this process does not count against the host.
         let now = Instant::now();
         state.silent_since = overdue.map(|overdue| now.checked_sub(overdue).unwrap_or(now));
+        self.connection_changes.fetch_add(1, Ordering::SeqCst);
         state.reports.keys().copied().collect()
     }
 
@@ -418,11 +336,7 @@ impl Hosts {
 
     /// Returns the hosts that report instances or directories of a service.
     pub fn hosts_with(&self, service: u32) -> BTreeSet<u64> {
-        let hosts = self.known.lock();
-        let matching = hosts
-            .iter()
-            .filter(|(_, state)| state.reports.contains_key(&service));
-        matching.map(|(host, _)| *host).collect()
+        self.index.lock().reporting(service).collect()
     }
 
     /// Returns the connection of a host that reports this instance. With `only`, no other host is considered.

@@ -15,7 +15,8 @@ use service_machine::guard::{GuardEvent, GuardEventKind};
 use service_machine::{Desired, Health, ReasonKind, Reconcile, ServiceRecords};
 
 use super::hosts::Hosts;
-use crate::capacity::pending_instances;
+use super::residents::Residents;
+use crate::capacity::group_by_needs;
 
 /// The values of the label `health`.
 const HEALTH_LABELS: [(Health, &str); 5] = [
@@ -133,7 +134,7 @@ impl ServiceMetrics {
     }
 
     /// Updates the gauges from a service's current records.
-    pub(super) fn observe(&self, space: u32, records: &ServiceRecords) {
+    pub(super) fn observe(&self, space: u32, records: &ServiceRecords, residents: &Residents) {
         let open = records.plans.iter().filter(|plan| plan.is_open());
         let summary = Summary {
             health: records.service.status.health(),
@@ -148,7 +149,7 @@ impl ServiceMetrics {
                 .as_ref()
                 .is_some_and(|guard| !guard.halted.is_empty()),
             plans: open.map(|plan| plan.state_name()).collect(),
-            pending: pending_instances(records),
+            pending: group_by_needs(records, residents.unplaceable(records)),
         };
         // The temporary service of a drill must fire no alert of its own.
         let is_drill = records.spec().is_some_and(|spec| spec.drill.is_some());

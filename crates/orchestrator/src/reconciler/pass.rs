@@ -20,7 +20,6 @@
 //! - A leader acts only after it has read its own claim, which proves that its replica has applied every
 //!   write of earlier owners. The local read therefore needs no ReadIndex.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +42,7 @@ use types::injected_bug::{self, InjectedBug};
 
 use super::cache::ServiceCache;
 use super::hosts::RECONNECT_GRACE;
+use super::residents::Residents;
 use super::rotation::Accepted;
 use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, guard, rotation};
 use crate::service_name;
@@ -153,7 +153,9 @@ impl ReconcilePass<'_> {
         };
         *cache = current;
         let records = &cache.records;
-        self.state.metrics.observe(self.space.id.0, records);
+        self.state
+            .metrics
+            .observe(self.space.id.0, records, &cache.residents);
         if records.service.status.phase() == Phase::Terminated {
             return self.remove(records).await;
         }
@@ -320,18 +322,21 @@ impl ReconcilePass<'_> {
     /// Sends the assignments and proposes one step of a service without components.
     async fn step(&self, cache: &ServiceCache) -> Result<Duration, ReconcileError> {
         let records = &cache.records;
-        let used = &cache.used_hosts;
         let hosts = &self.state.hosts;
         let service = self.space.id.0;
         let limits = self.limits();
-        assignments::send(
-            hosts,
-            self.space,
-            records,
-            used,
-            None,
-            limits.features.local_restarts,
-        );
+        let send = |records: &ServiceRecords, residents: &Residents| {
+            let targets = assignments::all_hosts(hosts, self.space, records);
+            assignments::send(
+                hosts,
+                self.space,
+                records,
+                residents,
+                targets,
+                limits.features.local_restarts,
+            );
+        };
+        send(records, &cache.residents);
         let now_ms = self.clock_ms();
         let input = ServiceInput {
             records,
@@ -345,21 +350,14 @@ impl ReconcilePass<'_> {
             && let Some(step) = &plan.step
         {
             let next = with_step_applied(records, step);
-            assignments::send(
-                hosts,
-                self.space,
-                &next,
-                &assignments::used_hosts(&next),
-                None,
-                limits.features.local_restarts,
-            );
+            send(&next, &Residents::of(&next));
         }
         if let Some(change) = plan.take_change() {
             // Applying the step triggers the next pass.
             self.write(change).await?;
             return Ok(RESYNC_INTERVAL);
         }
-        Ok(self.next_pass(used, plan.wake_ms, now_ms))
+        Ok(self.next_pass(cache, plan.wake_ms, now_ms))
     }
 
     /// Like [`ReconcilePass::step`], for a service with components, which can be too large for the runtime's thread.
@@ -370,28 +368,26 @@ impl ReconcilePass<'_> {
         let now_ms = self.clock_ms();
         let wall_ms = self.core.env().clock.wall_ms();
         let limits = self.limits();
+        let news = state.hosts.take_news(space.id.0);
         let hosts = state
             .hosts
             .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
-            let has_same_limits = cache.limits.replace(limits) == Some(limits);
-            let changed = cache
-                .changed_hosts
-                .replace(assignments::ChangedHosts::new())
-                .filter(|_| has_same_limits);
+            let targets = cache.take_targets(&state.hosts, &space, news.arrived, limits);
             let records = &cache.records;
-            let used = &cache.used_hosts;
+            let restarts_locally = limits.features.local_restarts;
             assignments::send(
                 &state.hosts,
                 &space,
                 records,
-                used,
-                changed.as_ref(),
-                limits.features.local_restarts,
+                &cache.residents,
+                targets,
+                restarts_locally,
             );
             let input = ComponentInput {
                 records,
                 hosts,
+                reported: news.reported,
                 now_ms,
                 wall_ms,
             };
@@ -418,7 +414,7 @@ impl ReconcilePass<'_> {
         } else if plan.starts_backup {
             self.write(Change::StartBackup(Empty {})).await?;
         }
-        let delay = self.next_pass(&slot.used_hosts, plan.wake_ms, now_ms);
+        let delay = self.next_pass(slot, plan.wake_ms, now_ms);
         let is_polling = plan.finished_backup.is_some();
         Ok(if is_polling { delay.min(RETRY_DELAY) } else { delay })
     }
@@ -431,10 +427,9 @@ impl ReconcilePass<'_> {
     }
 
     /// The delay until the planner's wake-up time, or until a disconnected host becomes unreachable.
-    fn next_pass(&self, used_hosts: &BTreeSet<u64>, wake_ms: Option<u64>, now_ms: u64) -> Duration {
-        let hosts = &self.state.hosts;
-        let is_waited_for = |host: u64| host != 0 && !hosts.is_connected(host) && !hosts.is_unreachable(host);
-        let max_delay = if used_hosts.iter().copied().any(is_waited_for) {
+    fn next_pass(&self, cache: &ServiceCache, wake_ms: Option<u64>, now_ms: u64) -> Duration {
+        let mut reconnecting = self.state.hosts.reconnecting().into_iter();
+        let max_delay = if reconnecting.any(|host| cache.residents.uses(&cache.records, host)) {
             RECONNECT_GRACE
         } else {
             RESYNC_INTERVAL

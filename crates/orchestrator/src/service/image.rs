@@ -66,7 +66,7 @@ impl Service {
     async fn look_up(&self, namespace: &str, image: &str, part: &Spec) -> Result<String, String> {
         let driver = &part.launch.driver;
         let map = self.core.map();
-        let hosts = self.services.hosts.observe_sites(&map, 0);
+        let hosts = self.services.hosts.observe(&map, 0).into_map();
         let allowances = map.allowances(namespace).cloned().unwrap_or_default();
         let mut suitable = hosts.into_iter().filter(|(_, host)| {
             let mut labels = part.placement.labels.iter();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use machine::outcome::RefusalKind;
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, ServerError};
-use planner::services::{Explanation, ObservedHost, PlacedService, propose_moves};
+use planner::services::{Explanation, HostView, ObservedHost, PlacedService, propose_moves};
 use proto::v1;
 use proto::v1::scheduling_server::Scheduling;
 use service_machine::change::BeginRebalance;
@@ -101,7 +101,7 @@ impl Service {
             }
             name => vec![self.space(namespace, name).await?],
         };
-        let hosts = self.services.hosts.observe_sites(&self.core.map(), 0);
+        let hosts = self.services.hosts.observe(&self.core.map(), 0).into_map();
         let is_overloaded = |id| hosts.get(&id).and_then(ObservedHost::peak_utilization) >= Some(threshold);
         let select = |space: &KeySpace, records: &ServiceRecords| {
             let is_affected = records
@@ -190,7 +190,7 @@ fn rebalance_limits(request: &v1::RebalanceRequest) -> Result<(u32, usize), Serv
     }
 }
 
-fn explanation(explained: Explanation<'_>, hosts: &BTreeMap<u64, ObservedHost>) -> v1::Explanation {
+fn explanation(explained: Explanation<'_>, hosts: &HostView) -> v1::Explanation {
     let instance = explained.instance;
     let host = hosts.get(&instance.host);
     let verdicts = explained.hosts.into_iter().map(|verdict| v1::HostVerdict {

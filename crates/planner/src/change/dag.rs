@@ -6,7 +6,7 @@
 mod limits;
 mod restarts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::change::{ChangePlan, DesiredState, PlanKind};
 use service_machine::group::Stage;
@@ -16,9 +16,10 @@ use service_machine::{
     Group, GroupId, Instance, InstanceIntent, ServiceRecords, Spec, Version, instance_name,
 };
 
-use super::waves::{self, Waves};
+use super::waves::{self, WaveIndex, Waves};
 use super::{instances_of, is_leaving, is_up, needs_move, parts};
 use crate::components::groups_of;
+use crate::services::HostView;
 
 /// The steps of a plan.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -206,7 +207,10 @@ pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
         PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan),
         kind => {
             if kind.is_rollout() {
-                dag.add_components(spec, &waves::derive(all, plan));
+                // The hosts matter only to the gates.
+                let hosts = HostView::default();
+                let components = waves::derive(all, plan, &hosts, &mut WaveIndex::new(), &BTreeSet::new());
+                dag.add_components(spec, &components);
             }
             dag.add_sizes(all, spec, plan);
             dag.add_shards(all, spec, plan);

@@ -9,22 +9,21 @@ use std::collections::BTreeMap;
 use service_machine::change::{CANARY_TRACK, ChangePlan, PlanState};
 use service_machine::policy::{Wave, WaveKind};
 use service_machine::workload::PRIMARY;
-use service_machine::{Desired, Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
+use service_machine::{Desired, Instance, ServiceRecords, instance_name};
 
 use super::Changes;
 use super::track::{Source, Track};
 use super::traffic::{Traffic, Verdict};
-use super::waves::{Member, Shard, Waves};
+use super::waves::{Selection, Waves};
 use crate::driver::Snapshot;
 use crate::reason::Reason;
-use crate::services::sites::is_awaited;
-use crate::services::{ObservedHost, ProcessStatus};
+use crate::services::HostView;
 
 /// Delay before looking again at a ready instance whose host is not heard from.
 const RECHECK_MS: u64 = 1000;
 
 /// The gates of a rollout after this pass.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Gates {
     /// Whether an instance has to be replaced.
     pub(crate) has_stale: bool,
@@ -86,14 +85,14 @@ enum Evidence {
 }
 
 impl Changes<'_> {
-    pub(crate) fn gates(&self, snapshot: Snapshot<'_>, hosts: &BTreeMap<u64, ObservedHost>) -> Gates {
+    pub(crate) fn gates(&self, snapshot: Snapshot<'_>, hosts: &HostView) -> Gates {
         let mut gates = Gates {
             have_passed: true,
             ..Gates::default()
         };
         let Some(plan) = &self.rollout else { return gates };
         for waves in &self.components {
-            let has_stale = waves.members().any(|member| member.is_stale);
+            let has_stale = waves.extent.stale > 0;
             gates.has_stale |= has_stale;
             if snapshot.desired() == Desired::Running && (has_stale || waves.is_gated) {
                 let traffic = traffic(snapshot, waves);
@@ -122,24 +121,13 @@ fn traffic<'a>(snapshot: Snapshot<'a>, waves: &Waves<'a>) -> Option<Traffic<'a>>
         .as_ref()?
         .gate
         .filter(|_| waves.is_gated && spec.published_traffic().component == waves.name)?;
-    let is_routed = |shard: &Shard, member: &Member| {
-        shard
-            .group
-            .map_or(&all.service.status, |group| &group.status)
-            .routes_to(member.instance)
-    };
-    let mut shards = waves.shards.iter();
     Some(Traffic {
         all,
         gate,
         component: waves.name,
         target: waves.part,
         stable: all.part(waves.stable, waves.name)?,
-        has_stable_instances: shards.any(|shard| {
-            shard
-                .stale()
-                .any(|member| member.is_ready() && is_routed(shard, member))
-        }),
+        has_stable_instances: waves.tally.serving_stale > 0,
         now_ms,
     })
 }
@@ -147,7 +135,7 @@ fn traffic<'a>(snapshot: Snapshot<'a>, waves: &Waves<'a>) -> Option<Traffic<'a>>
 /// Looks at the tracks of one component.
 struct Inspection<'a> {
     snapshot: Snapshot<'a>,
-    hosts: &'a BTreeMap<u64, ObservedHost>,
+    hosts: &'a HostView,
     plan: &'a ChangePlan,
     waves: &'a Waves<'a>,
     traffic: Option<Traffic<'a>>,
@@ -173,7 +161,7 @@ impl Inspection<'_> {
         {
             self.gates.bad_traffic = Some(text);
         }
-        for track in waves.tracks() {
+        for (track, selected) in waves.tracks().zip(&waves.tally.tracks) {
             if let Source::Canary(_) = track.source {
                 self.gates.canary = (!track.is_open()).then_some(0);
                 self.gates
@@ -182,26 +170,20 @@ impl Inspection<'_> {
             }
             self.gates.have_passed &= track.is_open();
             if waves.is_due && self.plan.state() == PlanState::Running {
-                self.inspect(track);
+                self.inspect(track, selected);
             }
         }
         if self.traffic.is_some() && waves.tracks().all(Track::is_open) {
             // In a blue-green update, the old instances wait for this verdict.
-            let updated = waves
-                .members()
-                .filter(|member| member.has_finished() && member.is_ready());
-            let is_complete = updated.clone().count() >= waves.expected_ready();
-            let since_ms = updated
-                .map(|member| member.instance.since_ms)
-                .max()
-                .filter(|_| is_complete);
+            let is_complete = waves.tally.updated >= waves.expected_ready();
+            let since_ms = waves.tally.updated_since_ms.0.filter(|_| is_complete);
             let has_passed = since_ms.is_some_and(|since_ms| self.has_good_traffic(since_ms));
             self.gates.have_passed &= has_passed;
             self.gates.awaits_traffic = !has_passed;
         }
     }
 
-    fn inspect(&mut self, track: &Track<'_>) {
+    fn inspect(&mut self, track: &Track<'_>, selected: &Selection) {
         let name = self.waves.wave_name(track, track.current);
         if !track.is_approved {
             return self.await_approval(track, name);
@@ -210,7 +192,7 @@ impl Inspection<'_> {
             .rules
             .get(track.current)
             .filter(|_| !track.is_open())
-            .map(|rule| self.evidence(track, rule));
+            .map(|rule| self.evidence(track, rule, selected));
         let has_passed = match evidence {
             Some(Evidence::Pending) if let Some(instance) = self.failed_outside().map(instance_name) => {
                 self.gates
@@ -314,28 +296,15 @@ impl Inspection<'_> {
         false
     }
 
-    fn evidence(&mut self, track: &Track<'_>, rule: &Wave) -> Evidence {
+    fn evidence(&mut self, track: &Track<'_>, rule: &Wave, selected: &Selection) -> Evidence {
         let waves = self.waves;
-        let is_own = track.source == Source::Service;
-        let room = track.room(waves.desired);
-        let selected = waves.members().filter(|member| {
-            if is_own {
-                member.wave <= track.current
-            } else {
-                member.rank < room
-            }
-        });
-        let is_online = |member: &&Member| member.instance.intent() != InstanceIntent::Offline;
-        let online = selected.clone().filter(is_online);
-        if !selected.clone().all(Member::has_finished) {
+        if selected.unfinished > 0 {
             return Evidence::Pending;
         }
-        if !online.clone().all(|member| self.is_heard(member.instance)) {
+        if selected.unheard > 0 {
             self.wake(self.snapshot.now_ms.saturating_add(RECHECK_MS));
             return Evidence::Pending;
         }
-        let is_in_site =
-            |instance: &Instance| instance.component == waves.name && instance.site == rule.value;
         let has_all = match rule.kind() {
             Some(WaveKind::Site) if waves.spares_most || self.is_barred_from(&rule.value) => {
                 return Evidence::NotNeeded;
@@ -346,53 +315,35 @@ impl Inspection<'_> {
                 return Evidence::NotNeeded;
             }
             Some(WaveKind::Site) if self.is_switching_over() => return Evidence::Pending,
-            Some(WaveKind::Site) => {
-                let mut instances = self
-                    .snapshot
-                    .all
-                    .instances
-                    .iter()
-                    .filter(|instance| is_in_site(instance));
-                // A single proxy cannot be in every site, so the larger component provides the evidence.
-                if waves.is_minor && instances.clone().next().is_none() {
-                    return Evidence::NotNeeded;
-                }
-                let is_away = instances.any(|instance| {
-                    self.hosts
-                        .get(&instance.host)
-                        .is_some_and(|host| is_awaited(instance, host))
-                });
-                !is_away && online.clone().any(|member| is_in_site(member.instance))
+            // A single proxy cannot be in every site, so the larger component provides the evidence.
+            Some(WaveKind::Site) if waves.is_minor && selected.site_instances == 0 => {
+                return Evidence::NotNeeded;
             }
+            Some(WaveKind::Site) => selected.site_awaited == 0 && selected.online_in_site > 0,
             Some(WaveKind::Instances) => {
-                let counted = if is_own { selected.count() } else { room };
-                if waves.members().count() < waves.desired.min(room) {
+                let room = track.room(waves.desired);
+                let counted = if track.source == Source::Service {
+                    selected.members
+                } else {
+                    room
+                };
+                if waves.members() < waves.desired.min(room) {
                     return Evidence::Pending;
                 }
-                online.clone().count() >= counted.min(waves.members().filter(is_online).count())
+                selected.online >= counted.min(waves.members() - waves.tally.offline)
             }
             _ => true,
         };
-        let since_ms = online.map(|member| member.instance.since_ms).max();
-        since_ms
-            .filter(|_| has_all)
-            .map_or(Evidence::Missing, Evidence::Since)
+        let since_ms = selected.online_since_ms.0.filter(|_| has_all);
+        since_ms.map_or(Evidence::Missing, Evidence::Since)
     }
 
     /// An instance with data that has failed beyond the exposure, while no instance is being replaced. It keeps its template,
     /// and uses up the unavailability that the open waves need.
     fn failed_outside(&self) -> Option<&Instance> {
-        let mut members = self.waves.members();
-        let is_moving = members
-            .clone()
-            .any(|member| member.has_started() && !member.has_finished());
-        let failed = members.find(|member| {
-            member.is_stale
-                && !member.is_exposed
-                && member.instance.pinned
-                && member.instance.state() == InstanceState::Failed
-        });
-        failed.filter(|_| !is_moving).map(|member| member.instance)
+        let tally = &self.waves.tally;
+        let (.., id) = tally.first_failed_outside.0.filter(|_| tally.moving == 0)?;
+        self.snapshot.all.instance(id)
     }
 
     /// Whether a primary is about to become a replica that the current wave selects.
@@ -410,25 +361,14 @@ impl Inspection<'_> {
         })
     }
 
-    /// Whether an instance that is recorded as ready is known to be so now.
-    fn is_heard(&self, instance: &Instance) -> bool {
-        self.hosts.get(&instance.host).is_some_and(|host| {
-            let report = host.report.instances.get(&instance.id);
-            host.is_reachable()
-                && host.silent_ms == 0
-                && report.is_some_and(|report| {
-                    report.process == ProcessStatus::Running { ready: true }
-                        && report.role.as_ref().is_none_or(|role| !role.stale)
-                })
-        })
-    }
-
     /// Whether the component's labels keep it from every host of a site that has some.
     fn is_barred_from(&self, site: &str) -> bool {
         let labels = &self.waves.part.placement.labels;
         let mut hosts = self
             .hosts
-            .values()
+            .roster()
+            .iter()
+            .map(|(_, host)| host)
             .filter(|host| host.site_name() == site)
             .peekable();
         hosts.peek().is_some()

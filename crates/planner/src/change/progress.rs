@@ -3,19 +3,16 @@
 //! A plan that makes no progress becomes blocked after [`STALL_MS`] even if the cause is unknown, so none can stay
 //! `running` for ever.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use service_machine::change::{ChangePlan, PlanKind, PlanState, PlanUpdate, Progress};
-use service_machine::group::RolePhase;
-use service_machine::upgrade::UpgradePhase;
-use service_machine::{Desired, Instance, InstanceState, ReasonKind, instance_name, truncate_text};
+use service_machine::{Desired, ReasonKind, instance_name, truncate_text};
 
-use super::waves::Shard;
-use super::{Changes, Gates, is_leaving, is_up, needs_move, parts};
-use crate::components::has_all_shards;
-use crate::driver::Snapshot;
+use super::{Changes, Gates, needs_move, parts};
+use crate::census::InstanceCounts;
+use crate::driver::{Outcome, Snapshot};
 use crate::reason::{self, Reason};
-use crate::services::{ObservedHost, ServicePlan};
+use crate::services::{HostView, ServicePlan};
 
 /// Time without a change of any instance's state, in addition to the bake time, after which a plan is blocked.
 const STALL_MS: u64 = 60_000;
@@ -29,17 +26,17 @@ enum Activity {
 }
 
 impl Changes<'_> {
-    /// Adds the changes of plans to `output`. `problems` are those of the instances, and `is_idle` says whether the pass leaves
-    /// all of them unchanged.
+    /// Adds the changes of plans to the `outcome` of a pass. `problems` are those of the whole service.
     pub(crate) fn advance(
         &self,
         snapshot: Snapshot<'_>,
-        hosts: &BTreeMap<u64, ObservedHost>,
+        hosts: &HostView,
         gates: &Gates,
         problems: &[Reason],
-        is_idle: bool,
-        output: &mut ServicePlan,
+        outcome: &mut Outcome,
     ) {
+        let is_idle = outcome.step.instances.is_empty() && outcome.plan.groups.is_empty();
+        let output = &mut outcome.plan;
         if !snapshot.limits.features.change_plans {
             return;
         }
@@ -52,13 +49,8 @@ impl Changes<'_> {
             is_idle: is_idle && !has_more_work,
             output,
         };
-        let is_draining = |id: &u64| hosts.get(id).is_some_and(|host| host.draining);
-        let mut drained = BTreeSet::new();
-        if hosts.values().any(|host| host.draining) {
-            let instances = self.all.instances.iter().filter(|instance| needs_move(instance));
-            let ids = instances.map(|instance| instance.host);
-            drained.extend(ids.filter(|id| is_draining(id) && !self.kept_hosts.contains(id)));
-        }
+        let is_draining = |id: &u64| hosts.roster().draining().binary_search(id).is_ok();
+        let drained = &outcome.drained - &self.kept_hosts;
         for plan in &self.all.plans {
             let mut progress = plan.progress.clone();
             progress.hosts.retain(is_draining);
@@ -113,20 +105,20 @@ impl Tracker<'_> {
         let all = self.changes.all;
         let service = &all.service;
         let status = &all.service.status;
+        let instances = self.instances();
         let has_size = || {
             let (min, max) = self.snapshot.spec.bounds(self.snapshot.wall_ms);
             let is_desired = match service.scaled {
-                _ if !self.snapshot.spec.components.is_empty() => has_all_shards(all, self.snapshot.spec),
+                _ if !self.snapshot.spec.components.is_empty() => {
+                    self.snapshot.census.has_all_shards(self.snapshot.spec)
+                }
                 Some(instances) => status.instances == instances,
                 None => (min..=max.max(min)).contains(&status.instances),
             };
             is_desired
-                && all.instances.iter().all(|instance| !is_leaving(instance))
-                && self.holders().count() == status.instances as usize
-                && self.holders().all(is_up)
-        };
-        let is_current = |instance: &Instance| {
-            (instance.version, instance.restarts) == (service.version, service.restarts)
+                && instances.leaving == 0
+                && instances.holders == status.instances as usize
+                && instances.up == instances.holders
         };
         match plan.kind() {
             PlanKind::Drain => drained.is_empty(),
@@ -140,7 +132,7 @@ impl Tracker<'_> {
                 status.rollout.is_none()
                     && (status.last_good == 0 || all.is_proven())
                     && self.changes.components.iter().all(|waves| waves.is_updated)
-                    && self.holders().all(is_current)
+                    && instances.current == instances.holders
                     && has_size()
             }
         }
@@ -157,12 +149,8 @@ impl Tracker<'_> {
         (self.snapshot.spec.components.is_empty() && kept > asked && !all.is_proven()).then_some(kept)
     }
 
-    fn holders(&self) -> impl Iterator<Item = &Instance> {
-        self.changes
-            .all
-            .instances
-            .iter()
-            .filter(|instance| instance.holds_ordinal())
+    fn instances(&self) -> &InstanceCounts {
+        &self.snapshot.census.total().instances
     }
 
     fn update(&mut self, plan: &ChangePlan, progress: &mut Progress) {
@@ -190,11 +178,15 @@ impl Tracker<'_> {
         let all = self.changes.all;
         progress.waves.extend(gates.waves.clone());
         progress.unapproved.clone_from(&gates.unapproved);
-        let mut shards = self.changes.components.iter().flat_map(|waves| &waves.shards);
+        let mut shards = self
+            .changes
+            .components
+            .iter()
+            .filter_map(|waves| waves.shard(waves.extent.first_failed_switchover.0?));
         let blocked = gates
             .approval
             .clone()
-            .or_else(|| shards.find_map(Shard::failed_switchover));
+            .or_else(|| shards.next()?.failed_switchover());
         match (blocked, &gates.obstacle, &gates.baking) {
             (Some(reason), ..) => Activity::Blocked(vec![reason]),
             (None, Some(reason), _) => {
@@ -202,7 +194,7 @@ impl Tracker<'_> {
             }
             (None, None, Some(text)) => Activity::Running(text.clone()),
             _ if all.service.status.rollout.is_none()
-                && !self.holders().any(|instance| instance.state().should_run())
+                && self.instances().running == 0
                 && self.problems.is_empty()
                 && !all.is_proven() =>
             {
@@ -215,15 +207,9 @@ impl Tracker<'_> {
     /// Decides whether a plan whose steps may run is making progress. `text` describes it if it is.
     fn diagnose(&mut self, plan: &ChangePlan, text: String) -> Activity {
         let all = self.changes.all;
+        let groups = &self.snapshot.census.total().groups;
         // An instance that keeps failing changes its state without making progress.
-        let sound = all
-            .instances
-            .iter()
-            .filter(|instance| instance.failures_ms.is_empty());
-        let active_ms = sound
-            .clone()
-            .map(|instance| instance.since_ms)
-            .fold(plan.resumed_ms, u64::max);
+        let active_ms = plan.resumed_ms.max(self.instances().active_ms.0.unwrap_or(0));
         let bake_ms = parts(self.snapshot.spec)
             .iter()
             .map(|(.., part)| part.update.bake_ms())
@@ -231,18 +217,11 @@ impl Tracker<'_> {
         let stalled_ms = active_ms
             .saturating_add(STALL_MS)
             .saturating_add(bake_ms.unwrap_or(0));
-        let runs_hook = all
-            .groups
-            .values()
-            .filter_map(|group| group.task.as_ref())
-            .any(|task| task.failures == 0 && all.instance(task.instance).is_some_and(is_up));
-        let mut upgrades = all.groups.values().filter_map(|group| group.upgrade.as_ref());
-        let is_converting = upgrades.any(|upgrade| upgrade.phase() == UpgradePhase::Converting);
         if stalled_ms > self.snapshot.now_ms {
             self.output.wake(stalled_ms);
         }
         // The pass may be about to remove the cause, but a plan that is blocked stays so until that shows.
-        if runs_hook || is_converting || !(self.is_idle || plan.progress.is_blocked) {
+        if groups.running_hook > 0 || groups.converting > 0 || !(self.is_idle || plan.progress.is_blocked) {
             return Activity::Running(text);
         }
         let problems = self.problems();
@@ -251,10 +230,9 @@ impl Tracker<'_> {
             let stalled = Reason::Stalled(self.obstacle(plan));
             return Activity::Blocked(problems.into_iter().chain([stalled]).collect());
         }
-        let mut phases = all.groups.values().map(|group| group.replication.phase());
-        let is_active = sound.into_iter().any(is_in_flight)
+        let is_active = self.instances().in_flight > 0
             || all.service.status.reason_kind() == ReasonKind::Upgrade
-            || phases.any(|phase| matches!(phase, RolePhase::Demoting | RolePhase::Promoting));
+            || groups.switching > 0;
         if is_active || problems.is_empty() {
             Activity::Running(text)
         } else {
@@ -264,10 +242,12 @@ impl Tracker<'_> {
 
     /// What is wrong with the instances.
     fn problems(&self) -> Vec<Reason> {
-        let mut failing = self
-            .holders()
-            .filter(|instance| !is_up(instance) && !instance.failures_ms.is_empty());
-        match failing.next().filter(|_| self.problems.is_empty()) {
+        let failing = self
+            .instances()
+            .first_failing
+            .0
+            .filter(|_| self.problems.is_empty());
+        match failing.and_then(|id| self.changes.all.instance(id)) {
             Some(instance) => vec![Reason::Instance {
                 name: instance_name(instance),
                 kind: ReasonKind::InstanceUnready,
@@ -283,19 +263,7 @@ impl Tracker<'_> {
         if !plan.kind().is_rollout() && all.service.status.rollout.is_some() {
             return Some("waiting for the rollout in progress".to_owned());
         }
-        let mut instances = all.instances.iter();
-        let late = instances
-            .find(|instance| is_leaving(instance) || (instance.holds_ordinal() && !is_up(instance)))?;
+        let late = all.instance(self.instances().first_late.0?)?;
         Some(format!("{} is still {:?}", instance_name(late), late.state()))
-    }
-}
-
-/// Whether an instance is on its way to being ready or stopped.
-fn is_in_flight(instance: &Instance) -> bool {
-    use InstanceState::*;
-    match instance.state() {
-        Pending => instance.host != 0 || instance.text.is_empty(),
-        Provisioning | Starting | NotReady | Draining | Terminating => true,
-        Ready | Offline | Failed | Lost | Quarantined => false,
     }
 }

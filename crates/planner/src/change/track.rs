@@ -137,6 +137,12 @@ impl<'a> Track<'a> {
                 .is_none_or(|wave| wave.kind() == Some(WaveKind::Rest))
     }
 
+    /// The site of the current wave, if that selects one.
+    pub(super) fn site(&self) -> Option<&str> {
+        let rule = self.rules.get(self.current)?;
+        (rule.kind() == Some(WaveKind::Site)).then_some(&rule.value)
+    }
+
     /// Whether one of the waves that limit the exposure selects a site.
     pub(super) fn is_by_site(&self) -> bool {
         !self.is_open()

@@ -3,22 +3,33 @@
 //! The plan stores which waves are open, and they define the *exposure*. Membership is derived: a wave of a given size takes
 //! the instances that have the target first, so it never grows, whatever has failed over or been replaced since it began.
 //! If it loses one, another takes its place.
+//!
+//! A shard is derived on demand, from its own records (`members`) and the cutoffs of the quotas for which shards compete
+//! (`quota`, `assign`). The gates read sums over all shards (`tally`). `index` keeps the quotas and the sums between passes.
 
+mod assign;
+mod index;
 mod members;
+mod quota;
+mod tally;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
-use service_machine::change::{ChangePlan, PlanState};
-use service_machine::policy::WaveKind;
+use service_machine::change::{ChangePlan, DesiredState, PlanState};
 use service_machine::spec::Mode;
 use service_machine::workload::Component;
-use service_machine::{Group, InstanceIntent, ServiceRecords, Spec};
-use types::injected_bug::{self, InjectedBug};
+use service_machine::{Group, GroupId, ServiceRecords, Spec};
 
-use super::parts;
 use super::track::{Source, Track};
-pub(super) use members::{Member, Shard};
-use members::{Priority, read_shards, select};
+use super::{parts, waives_restart};
+use crate::services::HostView;
+pub(crate) use index::WaveIndex;
+pub(super) use members::Shard;
+use members::{Extent, Member, Scope, ShardReader};
+use quota::Cutoff;
+pub(super) use tally::Selection;
+use tally::Tally;
 
 /// One component in a plan.
 pub(super) struct Waves<'a> {
@@ -51,47 +62,109 @@ pub(super) struct Waves<'a> {
     pub(super) is_updated: bool,
     /// Whether the components that it comes after are updated.
     pub(super) is_due: bool,
-    /// By number.
-    pub(super) shards: Vec<Shard<'a>>,
+    is_paused: bool,
+    pub(super) is_halted: bool,
+    reader: ShardReader<'a>,
+    pub(super) extent: Extent,
+    pub(super) tally: Tally,
+    /// Of each quota.
+    cutoffs: Vec<Cutoff>,
+    /// The shards whose members may be held differently than when the index was last updated.
+    pub(super) affected: Vec<u32>,
 }
 
-/// Returns the waves of all components, each after those that it comes after.
-pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Waves<'a>> {
+/// Returns the waves of all components, each after those that it comes after. No groups but the `changed` ones may have
+/// changed since the last call with this `index`, in their records or in what is observed of their instances.
+pub(super) fn derive<'a>(
+    all: &'a ServiceRecords,
+    plan: &ChangePlan,
+    hosts: &HostView,
+    index: &mut WaveIndex,
+    changed: &BTreeSet<GroupId>,
+) -> Vec<Waves<'a>> {
     let Some(spec) = all.spec() else {
         return Vec::new();
     };
+    index.retain(|name, _| spec.part(name).is_some());
     let mut components: Vec<Waves> = Vec::new();
     for (name, shards, part) in parts(spec) {
-        let base = all.part(base_version(all, plan), name);
-        let has_stable = all.service.status.last_good != 0 && base.is_some();
+        let index = index.entry(name.to_owned()).or_default();
+        let own = changed.iter().filter(|id| id.component == name);
+        let changed: BTreeSet<u32> = own.map(|id| id.shard).collect();
+        let base = base_version(all, plan);
+        let scope = Scope {
+            from: plan.from,
+            to: DesiredState::of(&all.service),
+            base,
+            shards,
+            has_stable: all.service.status.last_good != 0 && all.part(base, name).is_some(),
+            is_rollback: plan.is_rollback,
+            waives_restart: waives_restart(all),
+        };
+        let mut reader = ShardReader::new(all, name, scope);
+        let extent = index.measure(&reader, &changed);
+        reader.is_returning = extent.returning > 0;
+        let mut waves = Waves::new(spec, name, part, plan, reader, extent);
+        let earlier = spec.predecessors(name);
+        let mut others = components.iter();
+        waves.is_due = others.all(|other| other.is_updated || !earlier.contains(other.name));
+        if waves.is_minor && waves.extent.stale == 0 {
+            waves.own.current = waves.own.rules.len();
+            waves.own.is_approved = true;
+        }
+        let is_open = waves.tracks().all(Track::is_open);
+        waves.is_updated = waves.extent.unfinished_shards == 0 && (is_open || !waves.is_gated);
+        waves.is_partial = waves.is_paused || !is_open || (waves.is_gated && !waves.is_due);
+        index.assign(&mut waves, hosts, &changed);
+        waves.yielding = waves
+            .yielding_shard()
+            .filter(|_| plan.state() == PlanState::Running);
+        components.push(waves);
+    }
+    components
+}
+
+impl<'a> Waves<'a> {
+    /// Fills in what does not depend on the gates or on other components.
+    fn new(
+        spec: &'a Spec,
+        name: &'a str,
+        part: &'a Spec,
+        plan: &ChangePlan,
+        reader: ShardReader<'a>,
+        extent: Extent,
+    ) -> Waves<'a> {
+        let all = reader.all;
+        let scope = reader.scope;
+        let base = all.part(scope.base, name);
         let is_changed = base.is_some_and(|base| part.changes_any(base));
         let spares_most = is_changed && base.is_some_and(|base| !part.changes_instance(base, u32::MAX));
-        let (read, unaffected) = read_shards(all, plan, name, shards, has_stable);
         let total = if name.is_empty() {
             all.service.status.instances
         } else {
-            shards * part.scaling.min
+            scope.shards * part.scaling.min
         };
-        let has_members = read.iter().any(|shard| !shard.members.is_empty());
-        let is_gated = has_stable && is_changed && !plan.is_rollback && (has_members || !spares_most);
+        let unaffected = if reader.is_returning {
+            0
+        } else {
+            extent.holders - extent.concerned
+        };
+        let has_members = extent.holders > unaffected;
+        let is_gated = scope.has_stable && is_changed && !plan.is_rollback && (has_members || !spares_most);
         let has_waves = !plan.is_rollback
             && base.is_some()
             && !plan.initiator.subject.is_empty()
             && part.update.mode() == Mode::Rolling;
-        let rules = spec
-            .plan
-            .as_ref()
-            .filter(|_| has_waves)
-            .map_or(&[][..], |rules| &rules.waves);
-        let earlier = spec.predecessors(name);
+        let rules = spec.plan.as_ref().filter(|_| has_waves);
+        let rules = rules.map_or(&[][..], |rules| &rules.waves);
         let holds_for_old_versions = |condition: &dyn Fn(&Spec) -> bool| {
-            [plan.from.version, base_version(all, plan)]
+            [plan.from.version, scope.base]
                 .iter()
                 .all(|version| all.part(*version, name).is_some_and(condition))
         };
         let reloads =
             plan.from.restarts == plan.to.restarts && holds_for_old_versions(&|old| !part.restarts_any(old));
-        let mut waves = Waves {
+        Waves {
             name,
             part,
             own: Track::new(Source::Service, name.to_owned(), Cow::Borrowed(rules), plan),
@@ -101,7 +174,7 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
                 Vec::new()
             },
             stable: if is_changed {
-                base_version(all, plan)
+                scope.base
             } else {
                 all.service.version
             },
@@ -112,32 +185,87 @@ pub(super) fn derive<'a>(all: &'a ServiceRecords, plan: &ChangePlan) -> Vec<Wave
             is_minor: is_gated && is_minor(all, spec, name),
             is_partial: false,
             desired: (total as usize).saturating_sub(unaffected),
-            desired_shards: shards,
+            desired_shards: scope.shards,
             yielding: None,
             is_updated: false,
-            is_due: components
-                .iter()
-                .all(|other| other.is_updated || !earlier.contains(other.name)),
-            shards: read,
-        };
-        if waves.is_minor && !waves.members().any(|member| member.is_stale) {
-            waves.own.current = waves.own.rules.len();
-            waves.own.is_approved = true;
+            is_due: false,
+            is_paused: plan.state() == PlanState::Paused,
+            is_halted: false,
+            reader,
+            extent,
+            tally: Tally::default(),
+            cutoffs: Vec::new(),
+            affected: Vec::new(),
         }
-        let is_open = waves.tracks().all(Track::is_open);
-        let mut groups = waves.shards.iter().filter_map(|shard| shard.group);
-        waves.is_updated = groups.all(|group| is_at_target(all, group) && group.status.rollout.is_none())
-            && (is_open || !is_gated);
-        waves.is_partial = plan.state() == PlanState::Paused || !is_open || (is_gated && !waves.is_due);
-        waves.assign();
-        waves.hold(plan);
-        waves.yielding = waves
-            .yielding_shard()
-            .filter(|_| plan.state() == PlanState::Running)
-            .map(|shard| shard.number);
-        components.push(waves);
     }
-    components
+
+    /// The service's own track, and then the counting ones.
+    pub(super) fn tracks(&self) -> impl Iterator<Item = &Track<'a>> {
+        std::iter::once(&self.own).chain(&self.counting)
+    }
+
+    /// The number of members.
+    pub(super) fn members(&self) -> usize {
+        if self.reader.is_returning {
+            self.extent.holders
+        } else {
+            self.extent.concerned
+        }
+    }
+
+    /// Derives one of the desired shards.
+    pub(super) fn shard(&self, number: u32) -> Option<Shard<'a>> {
+        let mut shard = self.reader.read(number)?;
+        self.assign(&mut shard, &mut |quota, _, _| self.cutoffs[quota]);
+        if self.is_halted {
+            shard
+                .members
+                .iter_mut()
+                .for_each(|member| member.is_held = member.is_stale);
+        }
+        Some(shard)
+    }
+
+    /// Derives all desired shards, by number.
+    pub(super) fn shards(&self) -> Vec<Shard<'a>> {
+        self.reader
+            .numbers()
+            .filter_map(|number| self.shard(number))
+            .collect()
+    }
+
+    /// The shard whose primary has to hand over its role, because the current wave selects a site that has only primaries.
+    /// Each would otherwise wait for its replicas in later waves, and the wave could show nothing.
+    fn yielding_shard(&self) -> Option<u32> {
+        let is_needed = self.own.is_approved && self.is_due && self.tally.tracks[0].in_site == 0;
+        self.tally.first_to_yield.0.filter(|_| is_needed)
+    }
+
+    /// How many members should be ready.
+    pub(super) fn expected_ready(&self) -> usize {
+        self.desired.saturating_sub(self.tally.offline)
+    }
+
+    /// Holds every member that does not have the target yet.
+    pub(super) fn halt(&mut self) {
+        self.is_halted = true;
+        self.is_partial = true;
+        self.yielding = None;
+    }
+
+    /// How messages refer to a wave.
+    pub(super) fn wave_name(&self, track: &Track<'_>, index: usize) -> String {
+        let wave = match track.source {
+            Source::Service => format!("wave {}", index + 1),
+            Source::Canary(_) => return "the canary".to_owned(),
+            Source::Policy(policy) if policy.name.is_empty() => format!("the guard's wave {}", index + 1),
+            Source::Policy(policy) => format!("policy {}'s wave {}", policy.name, index + 1),
+        };
+        match self.name {
+            "" => wave,
+            name => format!("{wave} of {name}"),
+        }
+    }
 }
 
 /// Whether a larger component changes too, and this one has not shrunk. Once all of its instances are updated, it then
@@ -168,200 +296,4 @@ fn base_version(all: &ServiceRecords, plan: &ChangePlan) -> u64 {
 
 fn is_at_target(all: &ServiceRecords, group: &Group) -> bool {
     (group.version, group.restarts) == (all.service.version, all.service.restarts)
-}
-
-impl<'a> Waves<'a> {
-    pub(super) fn members(&self) -> impl Iterator<Item = &Member<'a>> + Clone {
-        self.shards.iter().flat_map(|shard| &shard.members)
-    }
-
-    pub(super) fn tracks(&self) -> impl Iterator<Item = &Track<'a>> {
-        std::iter::once(&self.own).chain(&self.counting)
-    }
-
-    pub(super) fn shard(&self, number: u32) -> Option<&Shard<'a>> {
-        let index = self.shards.binary_search_by_key(&number, |shard| shard.number);
-        self.shards.get(index.ok()?)
-    }
-
-    /// The shard whose primary has to hand over its role, because the current wave selects a site that has only primaries.
-    /// Each would otherwise wait for its replicas in later waves, and the wave could show nothing.
-    fn yielding_shard(&self) -> Option<&Shard<'a>> {
-        let own = &self.own;
-        let rule = own
-            .rules
-            .get(own.current)
-            .filter(|rule| rule.kind() == Some(WaveKind::Site) && own.is_approved && self.is_due)?;
-        let is_in_site = |member: &Member| member.instance.site == rule.value;
-        if self
-            .members()
-            .any(|member| is_in_site(member) && member.wave <= own.current)
-        {
-            return None;
-        }
-        let has_primary_there = |shard: &&Shard| {
-            shard
-                .members
-                .last()
-                .is_some_and(|last| last.is_primary && is_in_site(last))
-        };
-        self.shards
-            .iter()
-            .filter(has_primary_there)
-            .find(|shard| shard.can_switch_over(self.part))
-    }
-
-    /// How many members should be ready.
-    pub(super) fn expected_ready(&self) -> usize {
-        let offline = self
-            .members()
-            .filter(|member| member.instance.intent() == InstanceIntent::Offline);
-        self.desired.saturating_sub(offline.count())
-    }
-
-    /// Gives each member its wave and its rank, and decides whether the exposure has room for it.
-    fn assign(&mut self) {
-        for (index, rule) in self.own.rules.iter().enumerate() {
-            select(
-                &mut self.shards,
-                index,
-                rule,
-                self.part,
-                self.desired,
-                self.desired_shards,
-            );
-        }
-        let own = &self.own;
-        let mut open_waves = own.open_waves();
-        if injected_bug::is_enabled(InjectedBug::WaveSkipped) {
-            open_waves += 1;
-        }
-        for shard in &mut self.shards {
-            // The members end with the primary, so it follows the last of its replicas.
-            let mut latest = 0;
-            for member in &mut shard.members {
-                let mut wave = member.wave.min(own.rules.len());
-                // Roles change, so a wave by role that has ended takes no former primary.
-                let is_by_role = own
-                    .rules
-                    .get(wave)
-                    .is_some_and(|rule| rule.kind() == Some(WaveKind::Role));
-                if !member.has_started() {
-                    wave = wave
-                        .max(if is_by_role { own.current } else { 0 })
-                        .max(if member.follows_replicas() { latest } else { 0 });
-                }
-                member.is_exposed = wave < open_waves || own.is_open();
-                member.wave = if member.has_started() && (member.is_exposed || !member.is_stale) {
-                    wave.min(own.current)
-                } else {
-                    wave
-                };
-                latest = latest.max(member.wave);
-            }
-        }
-        if let Some(room) = self
-            .counting
-            .iter()
-            .map(|track| track.room(self.desired))
-            .min()
-            .filter(|room| *room != usize::MAX)
-        {
-            let mut members: Vec<&mut Member> = self
-                .shards
-                .iter_mut()
-                .flat_map(|shard| &mut shard.members)
-                .collect();
-            members.sort_by_key(|member| {
-                (
-                    member.priority.min(Priority::Abandoned),
-                    member.wave,
-                    member.priority,
-                )
-            });
-            for (rank, member) in members.into_iter().enumerate() {
-                member.rank = rank;
-                member.is_exposed &= rank < room;
-            }
-        }
-    }
-
-    /// Holds every member that does not have the target yet.
-    pub(super) fn halt(&mut self) {
-        self.is_partial = true;
-        self.yielding = None;
-        for member in self.shards.iter_mut().flat_map(|shard| &mut shard.members) {
-            member.is_held = member.is_stale;
-        }
-    }
-
-    fn hold(&mut self, plan: &ChangePlan) {
-        for shard in &mut self.shards {
-            let may_start = plan.state() != PlanState::Paused && (self.is_due || !shard.keeps_order);
-            for member in &mut shard.members {
-                member.is_exposed |= shard.is_exempt;
-                member.is_held = member.is_stale
-                    && !shard.is_exempt
-                    && (!member.is_exposed || !(may_start || member.has_started()));
-            }
-        }
-        let turns = self.turns();
-        for (shard, has_turn) in self.shards.iter_mut().zip(turns) {
-            let waits_as_a_whole = shard.waits_as_a_whole();
-            let is_demoting = shard.is_demoting();
-            let mut are_replicas_done = true;
-            let skips_later = shard.members.last().is_some_and(|last| !last.follows_replicas());
-            for member in &mut shard.members {
-                let waits_for_turn = !has_turn && (member.is_ready() || waits_as_a_whole);
-                let waits_for_replicas =
-                    member.is_primary && (is_demoting || (member.is_ready() && !are_replicas_done));
-                member.is_held |= !member.has_started() && (waits_for_turn || waits_for_replicas);
-                are_replicas_done &=
-                    member.is_done(self.reloads_secrets) || (skips_later && !member.is_exposed);
-            }
-        }
-    }
-
-    /// Whether each shard is among the `max_shards` that may restart instances. A shard whose remaining instances
-    /// are all in later waves needs no turn. After a failed switchover, no other shard gets one.
-    fn turns(&self) -> Vec<bool> {
-        let mut turns: Vec<bool> = self
-            .shards
-            .iter()
-            .map(|shard| self.is_due && !shard.is_started())
-            .collect();
-        let is_blocked = self
-            .shards
-            .iter()
-            .any(|shard| shard.failed_switchover().is_some());
-        let priority = |shard: &Shard| match shard.stale().any(|member| !member.is_held) {
-            _ if !shard.is_started() || !self.is_due => None,
-            _ if shard.is_busy() || shard.failed_switchover().is_some() => Some(0),
-            true if !is_blocked => Some(1 + u8::from(!shard.has_begun)),
-            _ => None,
-        };
-        let shards = self.shards.iter().enumerate();
-        let mut queue: Vec<(u8, usize)> = shards
-            .filter_map(|(index, shard)| Some((priority(shard)?, index)))
-            .collect();
-        queue.sort_unstable();
-        for (_, index) in queue.into_iter().take(self.part.update.max_shards as usize) {
-            turns[index] = true;
-        }
-        turns
-    }
-
-    /// How messages refer to a wave.
-    pub(super) fn wave_name(&self, track: &Track<'_>, index: usize) -> String {
-        let wave = match track.source {
-            Source::Service => format!("wave {}", index + 1),
-            Source::Canary(_) => return "the canary".to_owned(),
-            Source::Policy(policy) if policy.name.is_empty() => format!("the guard's wave {}", index + 1),
-            Source::Policy(policy) => format!("policy {}'s wave {}", policy.name, index + 1),
-        };
-        match self.name {
-            "" => wave,
-            name => format!("{wave} of {name}"),
-        }
-    }
 }

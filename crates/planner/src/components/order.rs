@@ -10,14 +10,14 @@
 //!
 //! [`crate::change`] decides whose turn it is in an update or a restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
 use service_machine::workload::{Election, hook};
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
-use crate::change::Changes;
+use crate::change::{Changes, CommonHolds};
 use crate::driver::Snapshot;
 
 /// Maximum number of groups that one step creates.
@@ -27,35 +27,27 @@ const NEW_GROUPS_PER_STEP: usize = 64;
 const CONCURRENT_DUMPS: usize = 64;
 
 /// The groups of one component, by shard.
-pub(crate) fn groups_of<'a>(
+pub fn groups_of<'a>(
     all: &'a ServiceRecords,
     component: &str,
 ) -> impl DoubleEndedIterator<Item = &'a Group> + Clone + use<'a> {
-    let id = |shard| GroupId {
+    let groups = all
+        .groups
+        .range(group_id(component, 0)..=group_id(component, u32::MAX));
+    groups.map(|(_, group)| group)
+}
+
+pub(super) fn group_id(component: &str, shard: u32) -> GroupId {
+    GroupId {
         component: component.to_owned(),
         shard,
-    };
-    all.groups.range(id(0)..=id(u32::MAX)).map(|(_, group)| group)
+    }
 }
 
 /// Whether the spec has the group's shard.
-pub(super) fn is_wanted(spec: &Spec, group: &Group) -> bool {
+fn is_wanted(spec: &Spec, group: &Group) -> bool {
     spec.component(&group.id.component)
         .is_some_and(|component| group.id.shard < component.shards)
-}
-
-/// Whether exactly the spec's shards exist, and all of them are in service.
-pub(crate) fn has_all_shards(all: &ServiceRecords, spec: &Spec) -> bool {
-    let shards: usize = spec
-        .components
-        .iter()
-        .map(|component| component.shards as usize)
-        .sum();
-    all.groups.len() == shards
-        && all
-            .groups
-            .values()
-            .all(|group| group.stage() == Stage::Active && is_wanted(spec, group))
 }
 
 /// The backup in progress.
@@ -78,6 +70,9 @@ pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
         .components
         .iter()
         .filter(|_| snapshot.desired() == Desired::Running)
+        .filter(|component| {
+            snapshot.census.component(&component.name).groups.wanted < component.shards as usize
+        })
     {
         let existing = groups_of(all, &component.name);
         let initial = existing
@@ -104,89 +99,26 @@ pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
     missing
 }
 
-/// What the other components need to know about one.
-#[derive(Default)]
-struct Progress {
-    /// All of its shards are in service and have been ready.
-    is_available: bool,
-
-    is_stopped: bool,
-
-    /// The shard that is added or removed next.
-    resharding: Option<u32>,
+/// The directives of one pass.
+pub(super) struct Directives<'a> {
+    coordinators: BTreeMap<&'a str, Coordinator<'a>>,
+    /// The groups that may begin their `dump` hook.
+    dumpers: BTreeSet<GroupId>,
 }
 
-fn progress(all: &ServiceRecords, spec: &Spec, name: &str, is_paused: bool) -> Progress {
-    let groups = groups_of(all, name);
-    let service = &all.service;
-    let shards = spec.component(name).map_or(0, |component| component.shards);
-    let wanted = groups.clone().filter(|group| group.id.shard < shards);
-    let is_resharding = |group: &&Group| {
-        let task = group.task.as_ref();
-        task.is_some_and(|task| [hook::SHARD_ADD, hook::SHARD_REMOVE].contains(&task.hook.as_str()))
-    };
-    let is_complete = wanted.clone().count() == shards as usize;
-    let next_added = wanted.clone().find(|group| group.stage() != Stage::Active);
-    let next_removed = groups
-        .clone()
-        .rev()
-        .find(|group| is_complete && group.id.shard >= shards && group.stage() != Stage::Removed);
-    Progress {
-        is_available: is_complete
-            && wanted
-                .clone()
-                .all(|group| group.started && group.stage() == Stage::Active),
-        is_stopped: groups
-            .clone()
-            .all(|group| group.status.phase() == Phase::Stopped && service.desired() != Desired::Deleted),
-        resharding: groups
-            .clone()
-            .find(is_resharding)
-            .or(next_added.or(next_removed).filter(|_| !is_paused))
-            .map(|group| group.id.shard),
-    }
-}
-
-/// Returns every existing or `created` group with its directive.
-pub(super) fn directives<'a>(
-    snapshot: Snapshot<'a>,
-    created: &'a [Group],
-    changes: &Changes,
-) -> Vec<(&'a Group, Directive)> {
-    let Snapshot { all, spec, .. } = snapshot;
-    let mut names: Vec<&str> = all.groups.keys().map(|id| id.component.as_str()).collect();
-    names.dedup();
-    names.extend(spec.components.iter().map(|component| component.name.as_str()));
-    let mut components: BTreeMap<&str, Progress> = BTreeMap::new();
-    for name in names {
-        components
-            .entry(name)
-            .or_insert_with(|| progress(all, spec, name, changes.keeps_size));
-    }
-    let backup = open_backup(all)
-        .filter(|backup| backup.state() == OperationState::Running && has_all_shards(all, spec));
-    let is_dumping = |group: &Group| group.task.as_ref().is_some_and(|task| task.hook == hook::DUMP);
-    let mut dumps =
-        CONCURRENT_DUMPS.saturating_sub(all.groups.values().filter(|group| is_dumping(group)).count());
-    let mut directives = Vec::with_capacity(all.groups.len() + created.len());
-    for name in components.keys() {
-        let mut coordinator = Coordinator::new(snapshot, name, &components);
-        let has_dump = spec
-            .part(name)
-            .is_some_and(|part| part.hooks.contains_key(hook::DUMP));
-        for group in groups_of(all, name).chain(created.iter().filter(|group| group.id.component == *name)) {
-            let mut directive = coordinator.directive(group, changes);
-            let backup = backup
-                .map(|backup| backup.id)
-                .filter(|id| has_dump && *id != group.backup);
-            if backup.is_some() && (is_dumping(group) || dumps > 0) {
-                dumps -= usize::from(!is_dumping(group));
-                directive.backup = backup;
-            }
-            directives.push((group, directive));
-        }
-    }
-    directives
+/// What the directives of all groups of a component depend on, besides their own records and [`Directives::singled_out`].
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Rules {
+    version: u64,
+    restarts: u64,
+    desired: Desired,
+    waits_for: Option<String>,
+    may_stop: bool,
+    /// The operation of the backup to which the component contributes.
+    backup: Option<u64>,
+    /// While a group is being upgraded, the service's latest backup.
+    last_backup: Option<Operation>,
+    holds: CommonHolds,
 }
 
 /// Hands out the directives of one component.
@@ -195,44 +127,120 @@ struct Coordinator<'a> {
     spec: &'a Spec,
     /// The component's desired spec; `None` if it has been removed.
     part: Option<&'a Spec>,
-    desired: Desired,
-    waits_for: Option<&'a str>,
-    may_stop: bool,
+    changes: &'a Changes<'a>,
+    rules: Rules,
+    /// The shard that is added or removed next.
     resharding: Option<u32>,
+}
 
-    /// Whether updating from a version changes the template.
-    restarts: BTreeMap<u64, bool>,
+impl<'a> Directives<'a> {
+    pub(super) fn new(snapshot: Snapshot<'a>, changes: &'a Changes<'a>) -> Directives<'a> {
+        let Snapshot {
+            all, spec, census, ..
+        } = snapshot;
+        let desired = spec.components.iter().map(|component| component.name.as_str());
+        let names = census.components().map(|(name, _)| name).chain(desired);
+        let coordinators: BTreeMap<&str, Coordinator> = names
+            .map(|name| (name, Coordinator::new(snapshot, name, changes)))
+            .collect();
+        let waiting = coordinators.iter().filter_map(|(name, coordinator)| {
+            let backup = coordinator.rules.backup?;
+            let first = group_id(name, census.component(name).groups.next_to_back_up.0?);
+            let groups = all.groups.range(first..=group_id(name, u32::MAX));
+            Some(groups.filter(move |(_, group)| group.backup != backup && !is_dumping(group)))
+        });
+        let room = CONCURRENT_DUMPS.saturating_sub(census.total().groups.dumping);
+        Directives {
+            dumpers: waiting.flatten().take(room).map(|(id, _)| id.clone()).collect(),
+            coordinators,
+        }
+    }
+
+    /// The directive of an existing group, or of one that is being created.
+    pub(super) fn of(&self, group: &Group) -> Directive {
+        let coordinator = &self.coordinators[group.id.component.as_str()];
+        let may_dump = is_dumping(group) || self.dumpers.contains(&group.id);
+        Directive {
+            backup: coordinator
+                .rules
+                .backup
+                .filter(|id| may_dump && *id != group.backup),
+            ..coordinator.directive(group)
+        }
+    }
+
+    /// The groups whose turn it is to reshard or to back up.
+    pub(super) fn singled_out(&self) -> impl Iterator<Item = GroupId> {
+        let coordinators = self.coordinators.iter();
+        let resharding = coordinators.filter_map(|(name, own)| Some(group_id(name, own.resharding?)));
+        resharding.chain(self.dumpers.iter().cloned())
+    }
+
+    /// The rules of each component.
+    pub(super) fn rules(&self) -> impl Iterator<Item = (&'a str, &Rules)> {
+        self.coordinators.iter().map(|(name, own)| (*name, &own.rules))
+    }
+}
+
+fn is_dumping(group: &Group) -> bool {
+    group.task.as_ref().is_some_and(|task| task.hook == hook::DUMP)
 }
 
 impl<'a> Coordinator<'a> {
-    fn new(snapshot: Snapshot<'a>, name: &str, components: &BTreeMap<&str, Progress>) -> Coordinator<'a> {
-        let Snapshot { all, spec, .. } = snapshot;
-        let earlier = spec.predecessors(name);
+    fn new(snapshot: Snapshot<'a>, name: &str, changes: &'a Changes<'a>) -> Coordinator<'a> {
+        let Snapshot {
+            all, spec, census, ..
+        } = snapshot;
+        let shards = |name: &str| {
+            spec.component(name)
+                .map_or(0, |component| component.shards as usize)
+        };
+        let is_available = |name: &str| census.component(name).groups.available == shards(name);
+        let is_stopped = |name: &str| {
+            let groups = &census.component(name).groups;
+            groups.all == 0 || (groups.stopped == groups.all && all.service.desired() != Desired::Deleted)
+        };
+        let others = spec.components.iter();
+        let mut later = others.filter(|other| spec.predecessors(&other.name).contains(name));
+        let waits_for = spec
+            .predecessors(name)
+            .into_iter()
+            .find(|name| !is_available(name));
         let part = spec.part(name);
-        let own = &components[name];
-        let mut later = spec
-            .components
-            .iter()
-            .filter(|other| spec.predecessors(&other.name).contains(name));
+        let backup = open_backup(all).filter(|backup| {
+            backup.state() == OperationState::Running
+                && census.has_all_shards(spec)
+                && part.is_some_and(|part| part.hooks.contains_key(hook::DUMP))
+        });
+        let own = &census.component(name).groups;
+        let next_removed = own.next_to_remove.0.filter(|_| own.wanted == shards(name));
+        let next = own.next_to_add.0.or(next_removed).filter(|_| !changes.keeps_size);
         Coordinator {
             all,
             spec,
             part,
-            desired: snapshot.desired(),
-            waits_for: earlier.into_iter().find(|name| !components[name].is_available),
-            may_stop: later.all(|other| components[other.name.as_str()].is_stopped),
-            resharding: own.resharding,
-
-            restarts: BTreeMap::new(),
+            changes,
+            resharding: own.first_resharding.0.or(next),
+            rules: Rules {
+                version: all.service.version,
+                restarts: all.service.restarts,
+                desired: snapshot.desired(),
+                waits_for: waits_for.map(str::to_owned),
+                may_stop: later.all(|other| is_stopped(&other.name)),
+                backup: backup.map(|backup| backup.id),
+                last_backup: last_backup(all).filter(|_| own.upgrading > 0).cloned(),
+                holds: changes.common_holds(name),
+            },
         }
     }
 
-    fn directive(&mut self, group: &Group, changes: &Changes) -> Directive {
+    fn directive(&self, group: &Group) -> Directive {
+        let changes = self.changes;
         let service = &self.all.service;
         let retires = !is_wanted(self.spec, group);
         let is_stopping = matches!(group.status.phase(), Phase::Stopping | Phase::Stopped);
         // A pause would delete a primary that is being replaced, and no member could then resume. It hands over first.
-        let is_primary_leaving = self.desired == Desired::Paused
+        let is_primary_leaving = self.rules.desired == Desired::Paused
             && !is_stopping
             && matches!(
                 group.replication.phase(),
@@ -242,13 +250,13 @@ impl<'a> Coordinator<'a> {
                 .all
                 .instance(group.replication.primary)
                 .is_some_and(|primary| !primary.holds_ordinal());
-        let desired = match self.desired {
+        let desired = match self.rules.desired {
             _ if group.stage() == Stage::Removed || group.status.phase() == Phase::Terminating => {
                 Desired::Deleted
             }
             Desired::Running => Desired::Running,
             Desired::Paused if is_primary_leaving => Desired::Running,
-            desired if self.may_stop => desired,
+            desired if self.rules.may_stop => desired,
             _ if is_stopping || !group.started => Desired::Paused,
             _ => Desired::Running,
         };
@@ -266,18 +274,17 @@ impl<'a> Coordinator<'a> {
             version,
             restarts,
             desired,
-            waits_for: self.waits_for.filter(|_| !group.started).map(str::to_owned),
+            waits_for: self.rules.waits_for.clone().filter(|_| !group.started),
             retires: retires && (!changes.keeps_size || group.stage() >= Stage::Removing),
             abandons: self.part.is_none(),
-            erases: self.desired == Desired::Deleted,
+            erases: self.rules.desired == Desired::Deleted,
             may_reshard: self.resharding == Some(group.id.shard),
             restores: !self.spec.restore_from.is_empty(),
             backup: None,
             last_backup: group
                 .upgrade
                 .as_ref()
-                .and_then(|_| last_backup(self.all))
-                .cloned(),
+                .and_then(|_| self.rules.last_backup.clone()),
             holds,
         }
     }
@@ -297,7 +304,7 @@ impl<'a> Coordinator<'a> {
             && !group.replication.replicas().any(|replica| replica.in_sync)
     }
 
-    fn may_update(&mut self, group: &Group, retires: bool, changes: &Changes) -> bool {
+    fn may_update(&self, group: &Group, retires: bool, changes: &Changes) -> bool {
         let all = self.all;
         let service = &self.all.service;
         let Some(part) = self
@@ -313,13 +320,12 @@ impl<'a> Coordinator<'a> {
             all.part(group.version, &group.id.component)
                 .is_none_or(|old| part.changes_any(old))
         };
-        let restarts = *self.restarts.entry(group.version).or_insert_with(changes_launch)
-            || (group.restarts != service.restarts && !changes.waives_restart);
+        let restarts = changes_launch() || (group.restarts != service.restarts && !changes.waives_restart);
         // A group that has never been ready, or is already in a rollout, has nothing more to lose.
         let may_begin = changes.may_begin(group);
         if !restarts || group.status.rollout.is_some() || (!group.started && may_begin != Some(false)) {
             return true;
         }
-        may_begin == Some(true) && !retires && self.desired == Desired::Running
+        may_begin == Some(true) && !retires && self.rules.desired == Desired::Running
     }
 }

@@ -4,7 +4,7 @@
 use service_machine::group::BACKUP_OPERATION;
 use service_machine::workload::hook;
 use service_machine::{
-    Desired, Group, Health, Operation, OperationState, Phase, ReasonKind, ServiceRecords, Spec, Status, Step,
+    Desired, Health, Operation, OperationState, Phase, ServiceRecords, Spec, Status, Step,
 };
 
 use super::order;
@@ -12,8 +12,6 @@ use crate::driver::Snapshot;
 use crate::reason::Reason;
 use crate::services::ServicePlan;
 
-/// Failed attempts of one `dump` hook after which the backup fails.
-const DUMP_ATTEMPTS: u32 = 3;
 /// Delay before a failed base backup of an archive is repeated.
 const BACKUP_RETRY_MS: u64 = 10 * 60 * 1000;
 
@@ -23,17 +21,14 @@ pub(super) fn health(snapshot: Snapshot<'_>) -> Status {
     let mut status = all.service.status.clone();
     let components = spec.components.iter();
     status.instances = components
-        .clone()
         .map(|component| component.shards * component.spec.scaling.min)
         .sum();
-    let shards: usize = components.map(|component| component.shards as usize).sum();
-    let wanted = all.groups.values().filter(|group| order::is_wanted(spec, group));
-    let mut healths = wanted.map(|group| group.status.health());
+    let groups = &snapshot.census.total().groups;
     status.set_health(if snapshot.desired() != Desired::Running {
         Health::Idle
-    } else if healths.clone().filter(|health| *health == Health::Ready).count() == shards {
+    } else if groups.ready == spec.shard_count() {
         Health::Ready
-    } else if healths.any(|health| matches!(health, Health::Ready | Health::Degraded)) {
+    } else if groups.ready + groups.degraded > 0 {
         Health::Degraded
     } else {
         Health::NoneReady
@@ -42,12 +37,13 @@ pub(super) fn health(snapshot: Snapshot<'_>) -> Status {
 }
 
 /// The problem of the first group that has one. An instance that is not ready may only be waiting for another group.
-pub(super) fn problem(all: &ServiceRecords) -> Option<Reason> {
-    let group = all
-        .groups
-        .values()
-        .filter(|group| !group.status.reason.is_empty())
-        .min_by_key(|group| group.status.reason_kind() == ReasonKind::InstanceUnready)?;
+pub(super) fn problem(snapshot: Snapshot<'_>) -> Option<Reason> {
+    let problems = snapshot.census.components().filter_map(|(name, counts)| {
+        let (is_minor, shard) = counts.groups.first_problem.0?;
+        Some((is_minor, name, shard))
+    });
+    let (_, component, shard) = problems.min()?;
+    let group = snapshot.all.groups.get(&order::group_id(component, shard))?;
     let name = group.id.to_string();
     let reason = &group.status.reason;
     Some(Reason::Stored {
@@ -79,10 +75,7 @@ pub(super) fn advance(snapshot: Snapshot<'_>, status: &mut Status, plan: &mut Se
 fn update_phase(snapshot: Snapshot<'_>, status: &mut Status, is_idle: bool) {
     let all = snapshot.all;
     let is_empty = is_idle && all.groups.is_empty() && all.volumes.is_empty();
-    let is_stopped = all
-        .groups
-        .values()
-        .all(|group| group.status.phase() == Phase::Stopped);
+    let is_stopped = snapshot.census.total().groups.stopped == all.groups.len();
     let candidates = match (snapshot.desired(), &status.rollout) {
         (Desired::Deleted, _) if is_empty => [Phase::Terminated, Phase::Terminating],
         (Desired::Deleted, _) => [Phase::Terminating; 2],
@@ -132,10 +125,15 @@ fn next_backup_ms(all: &ServiceRecords, spec: &Spec, every_ms: u64) -> u64 {
 }
 
 /// Whether an upgrade is waiting for a backup to begin.
-fn is_backup_awaited(all: &ServiceRecords, spec: &Spec) -> bool {
+fn is_backup_awaited(snapshot: Snapshot<'_>) -> bool {
+    let Snapshot {
+        all, spec, census, ..
+    } = snapshot;
     let last = order::last_backup(all).map_or(0, |backup| backup.id);
     let mut upgrades = all.groups.values().filter_map(|group| group.upgrade.as_ref());
-    spec.backup.is_some() && upgrades.any(|upgrade| upgrade.wants_backup(last))
+    spec.backup.is_some()
+        && census.total().groups.upgrading > 0
+        && upgrades.any(|upgrade| upgrade.wants_backup(last))
 }
 
 /// Starts a scheduled backup, and returns the new state of the one in progress.
@@ -147,30 +145,29 @@ fn advance_backup(snapshot: Snapshot<'_>, plan: &mut ServicePlan) -> Option<Oper
         wall_ms,
         ..
     } = snapshot;
-    let is_stable = snapshot.desired() == Desired::Running && order::has_all_shards(all, spec);
+    let is_stable = snapshot.desired() == Desired::Running && snapshot.census.has_all_shards(spec);
     let Some(backup) = order::open_backup(all) else {
         let every_ms = spec.backup.as_ref().map_or(0, |policy| policy.every_ms);
         match next_backup_ms(all, spec, every_ms).saturating_sub(wall_ms) {
-            _ if is_stable && is_backup_awaited(all, spec) => plan.starts_backup = true,
+            _ if is_stable && is_backup_awaited(snapshot) => plan.starts_backup = true,
             _ if every_ms == 0 || !is_stable => {}
             0 => plan.starts_backup = true,
             left_ms => plan.wake(now_ms.saturating_add(left_ms)),
         }
         return None;
     };
-    let has_dump = |group: &&Group| {
-        spec.part(&group.id.component)
+    let has_dump = |name: &str| {
+        spec.part(name)
             .is_some_and(|part| part.hooks.contains_key(hook::DUMP))
     };
-    let parts = all.groups.values().filter(has_dump);
-    let total = parts.clone().count();
-    let done = parts.clone().filter(|group| group.backup == backup.id).count();
-    let failure = parts.into_iter().find_map(|group| {
-        let task = group
-            .task
-            .as_ref()
-            .filter(|task| task.backup == backup.id && task.failures >= DUMP_ATTEMPTS)?;
-        Some(format!("{}: {}", group.id, task.output))
+    let mut parts = snapshot.census.components().filter(|(name, _)| has_dump(name));
+    let total: usize = parts.clone().map(|(_, counts)| counts.groups.all).sum();
+    let done: usize = parts.clone().map(|(_, counts)| counts.groups.backed_up).sum();
+    let failure = parts.find_map(|(name, counts)| {
+        let group = all
+            .groups
+            .get(&order::group_id(name, counts.groups.first_failed_dump.0?))?;
+        Some(format!("{}: {}", group.id, group.task.as_ref()?.output))
     });
     let (state, text) = if backup.state() == OperationState::Cancelling {
         (OperationState::Cancelled, "cancelled".to_owned())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use service_machine::group::Task;
 use service_machine::spec::Mode;
-use service_machine::{Instance, InstanceState, OperationState, Rollout, ServiceRecords, Spec, Status};
+use service_machine::{Instance, OperationState, Rollout, ServiceRecords, Spec, Status};
 
 use super::{Transition, holders};
 use crate::change::Gates;
@@ -87,38 +87,15 @@ fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollou
         .map(|(name, part)| (name, part.update.max_failures()))
         .collect();
     let limit = |component: &str| limits.get(component).copied().filter(|limit| *limit > 0);
-    // A group's own count ends with its rollout, so those of its instances count too.
-    let mut counts: BTreeMap<(&str, u32), u32> = BTreeMap::new();
-    let mut has_given_up = false;
-    for instance in
-        holders(all).filter(|instance| instance.version == rollout.to && !instance.failures_ms.is_empty())
-    {
-        // An instance that was reconfigured in place still has the failures of its earlier version.
-        let failures = instance
-            .failures_ms
-            .iter()
-            .filter(|failed_ms| **failed_ms >= rollout.started_ms);
-        *counts.entry((&instance.component, instance.shard)).or_default() += failures.count() as u32;
-        has_given_up |= instance.state() == InstanceState::Failed && limit(&instance.component).is_some();
-    }
-    let of_groups = all.groups.values().filter_map(|group| {
-        let own = group
-            .status
-            .rollout
-            .as_ref()
-            .filter(|own| own.to == rollout.to && own.failures > 0)?;
-        Some(((group.id.component.as_str(), group.id.shard), own.failures))
+    let census = snapshot.census;
+    rollout.failures = census.total().failures as u32;
+    let has_failed = census.components().any(|(name, counts)| {
+        let failures = counts.group_failures.0.unwrap_or(0);
+        limit(name).is_some_and(|limit| failures >= limit as usize || counts.instances.given_up > 0)
     });
-    for (group, failures) in
-        of_groups.chain(spec.components.is_empty().then_some((("", 0), rollout.failures)))
-    {
-        let count = counts.entry(group).or_default();
-        *count = failures.max(*count);
+    if !has_failed {
+        return None;
     }
-    rollout.failures = counts.values().sum();
-    let has_failed = counts
-        .iter()
-        .any(|((component, _), count)| limit(component).is_some_and(|limit| *count >= limit));
     // A download that fails leaves no instance behind that could show the cause.
     let status = &all.service.status;
     let is_download = status.reason_kind() == service_machine::ReasonKind::InstanceUnready
@@ -133,7 +110,7 @@ fn instance_failures(snapshot: Snapshot<'_>, stable: &Spec, rollout: &mut Rollou
     } else {
         format!("instance failures: {}", rollout.failures)
     };
-    (has_failed || has_given_up).then_some(cause)
+    Some(cause)
 }
 
 /// A `validate` hook that rejects the desired version.

@@ -13,7 +13,7 @@ use service_machine::{Change, EntitySchemas, ServiceCommand, ServiceRecords, rea
 use super::{Checked, Invariant};
 use crate::components::{ComponentInput, ComponentPlanner};
 use crate::services::{
-    HostReport, ObservedHost, ServiceInput, ServiceLimits, ServicePlan, join_sites, plan_service,
+    HostReport, HostView, ObservedHost, ServiceInput, ServiceLimits, ServicePlan, join_sites, plan_service,
 };
 use crate::testing::Partition;
 use crate::testing::agent::{Agent, Process};
@@ -173,6 +173,7 @@ impl World {
             ..Site::default()
         });
         join_sites(&sites, &mut hosts);
+        let hosts = HostView::from(hosts);
         let records = &self.records;
         let now_ms = self.now_ms();
         let limits = ServiceLimits {
@@ -184,6 +185,7 @@ impl World {
                 ComponentInput {
                     records,
                     hosts,
+                    reported: Default::default(),
                     now_ms,
                     wall_ms: now_ms,
                 },

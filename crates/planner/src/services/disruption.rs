@@ -83,7 +83,7 @@ pub(super) fn keep_indispensable(context: &Context<'_>, draft: &mut Draft<'_>, i
 pub(super) fn may_stop(context: &Context<'_>, draft: &mut Draft<'_>, host: u64) -> bool {
     let all_stop = !matches!(context.goal, Goal::Run(_));
     let allowed = (all_stop || draft.stopping.in_service < context.limits.stopping)
-        && draft.stopping.on_host(host) < context.limits.stopping_on_host;
+        && draft.stopping.on_host(context.input.hosts, host) < context.limits.stopping_on_host;
     if !allowed {
         draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
     }

@@ -51,7 +51,7 @@ impl<'a> Draft<'a> {
                 .collect(),
             added: Vec::new(),
             removed: Vec::new(),
-            stopping: InFlightCounts::new(stopping, input.hosts, |host| host.stopping),
+            stopping: InFlightCounts::new(stopping, |host| host.stopping),
             status,
             group,
             blocked: None,

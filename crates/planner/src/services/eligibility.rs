@@ -74,6 +74,15 @@ impl Obstacle<'_> {
         }
     }
 
+    /// Whether it rules out every host of the same site and kind that agrees in the labels which the placement rules name.
+    pub(super) fn follows_from_labels(&self) -> bool {
+        use Obstacle::*;
+        matches!(
+            self,
+            Forbidden | Site(_) | Preemptible | Labels | SiteMaximum | SiteCapacity
+        ) || matches!(self, AntiAffinity(label) if *label != BY_HOST)
+    }
+
     /// Why one host is ruled out.
     pub(super) fn on_host(&self, host: &ObservedHost) -> String {
         let site = host.site_name();

@@ -6,7 +6,7 @@ use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, Service,
 
 use super::eligibility::Reserved;
 use super::sites::SiteCounts;
-use super::{Context, Draft, ObservedHost, ServiceInput, ServiceLimits, eligibility, rank};
+use super::{Context, Draft, HostView, ServiceInput, ServiceLimits, eligibility, rank};
 use crate::change::Holds;
 
 /// Maximum number of instances that are explained if none is named.
@@ -42,7 +42,7 @@ pub struct PlacedService {
     /// All records of the service.
     pub records: ServiceRecords,
     /// The registered hosts, by id.
-    pub hosts: BTreeMap<u64, ObservedHost>,
+    pub hosts: HostView,
     /// The partition clock.
     pub now_ms: u64,
 }
@@ -158,7 +158,7 @@ fn verdicts(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Ve
     let nothing = Reserved::default();
     let mut eligible = Vec::new();
     let mut excluded = Vec::new();
-    for (id, host) in context.input.hosts {
+    for (id, host) in context.input.hosts.iter() {
         let obstacle = if *id == instance.host && instance.state().should_run() {
             // Its own use of the host is not held against it.
             constraints.obstacle(*id, host)

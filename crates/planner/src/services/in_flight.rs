@@ -4,45 +4,47 @@ use std::collections::BTreeMap;
 
 use service_machine::Instance;
 
-use super::ObservedHost;
+use super::{HostView, ObservedHost};
 
 /// Counts of either in-flight starts or in-flight stops.
 pub(super) struct InFlightCounts {
     /// The count for this service.
     pub(super) in_service: usize,
-    /// The count for all services, by host.
-    on_host: BTreeMap<u64, usize>,
+    /// This service's count by host, before this pass.
+    recorded: BTreeMap<u64, usize>,
+    /// What this pass has added, by host.
+    planned: BTreeMap<u64, usize>,
+    /// Extracts a host's own count, for all services.
+    reported: fn(&ObservedHost) -> usize,
 }
 
 impl InFlightCounts {
-    /// `reported` extracts a host's own count. That can lag behind this service's records, so the larger of
-    /// the two is used.
     pub(super) fn new<'a>(
         instances: impl Iterator<Item = &'a Instance>,
-        hosts: &BTreeMap<u64, ObservedHost>,
-        reported: impl Fn(&ObservedHost) -> usize,
+        reported: fn(&ObservedHost) -> usize,
     ) -> InFlightCounts {
-        let mut in_flight = InFlightCounts {
-            in_service: 0,
-            on_host: BTreeMap::new(),
-        };
+        let mut recorded = BTreeMap::new();
         for instance in instances {
-            in_flight.add(instance.host);
+            *recorded.entry(instance.host).or_default() += 1;
         }
-        for (id, host) in hosts.iter().filter(|(_, host)| reported(host) > 0) {
-            let count = in_flight.on_host.entry(*id).or_default();
-            *count = (*count).max(reported(host));
+        InFlightCounts {
+            in_service: recorded.values().sum(),
+            recorded,
+            planned: BTreeMap::new(),
+            reported,
         }
-        in_flight
     }
 
     /// Counts one more instance of this service on `host`.
     pub(super) fn add(&mut self, host: u64) {
         self.in_service += 1;
-        *self.on_host.entry(host).or_default() += 1;
+        *self.planned.entry(host).or_default() += 1;
     }
 
-    pub(super) fn on_host(&self, host: u64) -> usize {
-        self.on_host.get(&host).copied().unwrap_or(0)
+    /// The count for all services. The host's own can lag behind this service's records, so the larger of the two is used.
+    pub(super) fn on_host(&self, hosts: &HostView, host: u64) -> usize {
+        let count = |counts: &BTreeMap<u64, usize>| counts.get(&host).copied().unwrap_or(0);
+        let reported = hosts.get(&host).map_or(0, self.reported);
+        count(&self.recorded).max(reported) + count(&self.planned)
     }
 }

@@ -396,7 +396,7 @@ impl ObservedHost {
     }
 
     /// Whether its lost instances are awaited instead of replaced.
-    pub(super) fn is_cut_off(&self) -> bool {
+    pub(crate) fn is_cut_off(&self) -> bool {
         !self.draining && self.site.map_or(self.is_in_outage, |site| site.cut_off)
     }
 

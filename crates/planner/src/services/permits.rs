@@ -4,13 +4,13 @@
 //! therefore never more lenient than `apply`: it asks the same [`Gate`] about the same stored records, and also counts
 //! the failures that it has just observed. All groups of a pass share one gate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use service_machine::guard::{Gate, Tally, action};
-use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
+use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
 
 use super::disruption::BROKEN_AFTER_MS;
-use super::{Context, Draft, Goal, ServicePlan};
+use super::{Context, Draft, Goal};
 use crate::reason::Reason;
 
 /// The time that a step may take to commit without being overtaken by a freeze or by the end of an override.
@@ -50,70 +50,10 @@ impl Permits {
 /// A stop that is waiting for something outside its own group.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct DeniedStop {
-    instance: u64,
-    action: &'static str,
+    pub(crate) instance: u64,
+    pub(crate) action: &'static str,
     /// The time until a retry can succeed, if that is known.
-    retry_ms: Option<u64>,
-}
-
-/// The groups that are waiting for a permit. When capacity frees up, only as many are planned again as can use it.
-#[derive(Debug, Default)]
-pub(crate) struct PermitQueue(BTreeMap<GroupId, Vec<DeniedStop>>);
-
-impl PermitQueue {
-    /// Replaces what a group is waiting for by what its latest plan was denied.
-    pub(crate) fn update(
-        &mut self,
-        id: &GroupId,
-        denied: Vec<DeniedStop>,
-        now_ms: u64,
-        plan: &mut ServicePlan,
-    ) {
-        for retry_ms in denied.iter().filter_map(|stop| stop.retry_ms) {
-            plan.wake(now_ms.saturating_add(retry_ms));
-        }
-        if denied.is_empty() {
-            self.0.remove(id)
-        } else {
-            self.0.insert(id.clone(), denied)
-        };
-    }
-
-    /// Removes and returns the groups that would now get a permit.
-    pub(crate) fn take_unblocked(
-        &mut self,
-        all: &ServiceRecords,
-        mut gate: Gate,
-        now_ms: u64,
-        plan: &mut ServicePlan,
-    ) -> Vec<GroupId> {
-        let mut is_unblocked = |stop: &DeniedStop| {
-            let Some(instance) = all.instance(stop.instance).filter(|_| gate.requires_permits()) else {
-                return true;
-            };
-            let subject = gate.principal(stop.action).to_owned();
-            let denial = gate.permit(stop.action, &subject, instance, None).denial;
-            // A group that turns out not to need its permit leaves it to another in the next pass.
-            let retry_ms = match &denial {
-                Some(denial) => denial.retry_ms().filter(|retry_ms| *retry_ms != 0),
-                None => Some(0),
-            };
-            if let Some(retry_ms) = retry_ms {
-                plan.wake(now_ms.saturating_add(retry_ms));
-            }
-            denial
-                .is_none()
-                .then(|| gate.grant(stop.action, &subject, instance))
-                .is_some()
-        };
-        let mut unblocked = Vec::new();
-        self.0.retain(|id, stops| {
-            let is_next = stops.iter().any(&mut is_unblocked);
-            unblocked.extend(is_next.then(|| id.clone()));
-            !is_next
-        });
-        unblocked
-    }
+    pub(crate) retry_ms: Option<u64>,
 }
 
 /// Counts the instances that this pass has found unavailable against the budgets.

@@ -2,18 +2,20 @@
 //!
 //! A stateful instance waits for the host of its volume. Another returns to its previous host unless that is
 //! unavailable or has rejected it. Otherwise the candidates are the hosts that `eligibility` allows, and `rank`
-//! chooses among them. Each choice visits every host and every instance of the group a constant number of times.
+//! chooses among them. Each choice visits every instance of the group, and every host unless there is a `shortlist`, a
+//! constant number of times.
 //!
 //! Services are planned independently and can pick the same free capacity, so the host makes the final
 //! admission check and may reject a start. A plan never exceeds the per-service and per-host limits on
 //! concurrent starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, truncate_text};
 
 use super::eligibility::{Constraints, Obstacle, Reserved};
 use super::rank::Rank;
+use super::shortlist::Suitability;
 use super::{
     Context, Draft, Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, election,
     eligibility, exposure, rank, unknown, volumes,
@@ -69,7 +71,7 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
         || context.spec.launch.has_newer_fields()
         || context.spec.launch.ports.iter().any(|port| port.port != 0)
         || !context.spec.placement.separate_from.is_empty()
-        || context.input.hosts.values().any(|host| host.site.is_some());
+        || context.input.hosts.roster().has_sites();
     // Why a new instance found no host, by its version and site. That holds for the next one too.
     let mut failed: BTreeMap<(u64, Option<String>), HostChoice> = BTreeMap::new();
     for (id, start_ms) in waiting {
@@ -182,7 +184,7 @@ fn host_capacity(context: &Context<'_>, draft: &Draft<'_>) -> HostCapacity {
     }
     HostCapacity {
         reserved,
-        starting: InFlightCounts::new(starting, context.input.hosts, |host| host.starting),
+        starting: InFlightCounts::new(starting, |host| host.starting),
     }
 }
 
@@ -197,7 +199,8 @@ fn is_below_start_limit(
     } else {
         1
     };
-    capacity.starting.on_host(id) < context.limits.starting_on_host.saturating_mul(factor)
+    capacity.starting.on_host(context.input.hosts, id)
+        < context.limits.starting_on_host.saturating_mul(factor)
 }
 
 /// Decides for an instance that has to, or is able to, return to its previous host.
@@ -244,6 +247,41 @@ fn keep_host(
     })
 }
 
+/// The suitable hosts that are worth ranking. Empty if all hosts have to be checked.
+fn shortlisted(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    constraints: &Constraints<'_>,
+    capacity: &HostCapacity,
+) -> Vec<u64> {
+    let hosts = context.input.hosts;
+    let instance = constraints.instance;
+    let is_typical =
+        instance.destination == 0 && context.spec.overrides_for(instance.ordinal).next().is_none();
+    let Some(shortlist) = hosts.shortlist(&context.spec.placement).filter(|_| is_typical) else {
+        return Vec::new();
+    };
+    let failures = draft.status.host_failures.iter().map(|failure| failure.host);
+    let used: BTreeSet<u64> = draft
+        .instances
+        .values()
+        .map(|other| other.host)
+        .chain(failures)
+        .collect();
+    let nothing = Reserved::default();
+    shortlist.candidates(|id| {
+        let host = &hosts[&id];
+        match constraints.check(id, host, capacity.reserved.get(&id).unwrap_or(&nothing)) {
+            Some(obstacle) if obstacle.follows_from_labels() => Suitability::WrongClass,
+            Some(_) => Suitability::Unsuitable,
+            None if used.contains(&id) || !is_below_start_limit(context, id, host, capacity) => {
+                Suitability::Possible
+            }
+            None => Suitability::Good,
+        }
+    })
+}
+
 fn choose_host(
     context: &Context<'_>,
     draft: &Draft<'_>,
@@ -263,14 +301,17 @@ fn choose_host(
         || !placement.colocate_with.is_empty()
         || constraints.instance.destination != 0;
     let mut closest = constraints.no_host();
-    let mut eligible = Vec::new();
-    for (id, host) in hosts {
-        match constraints.check(*id, host, reserved(*id)) {
-            Some(obstacle) => closest = closest.max(obstacle),
-            None => eligible.push((*id, host)),
+    let shortlisted = shortlisted(context, draft, constraints, capacity);
+    let mut eligible = Vec::from_iter(shortlisted.iter().map(|id| (*id, &hosts[id])));
+    if eligible.is_empty() {
+        for (id, host) in hosts.iter() {
+            match constraints.check(*id, host, reserved(*id)) {
+                Some(obstacle) => closest = closest.max(obstacle),
+                None => eligible.push((*id, host)),
+            }
         }
     }
-    if (is_strict || eligible.is_empty()) && hosts.values().any(|host| host.reachability_unknown) {
+    if (is_strict || eligible.is_empty()) && hosts.roster().has_unknown() {
         return HostChoice::Later;
     }
     let ranking = rank::ranking(context, draft, constraints, &eligible);
@@ -294,8 +335,13 @@ fn choose_host(
         (Some(best), Some(ideal)) if !is_strict || best.priority == ideal.priority => {
             let why = match second {
                 Some(second) => format!(
-                    "best of {} suitable hosts, by {}",
+                    "best of {} {}suitable hosts, by {}",
                     eligible.len(),
+                    if shortlisted.is_empty() {
+                        ""
+                    } else {
+                        "least loaded "
+                    },
                     best.advantage_over(&second)
                 ),
                 None if eligible.len() == 1 => "the only suitable host".to_owned(),

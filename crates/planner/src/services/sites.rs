@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use machine::record::meta::Site;
 use service_machine::policy::{SITE_LABEL, SiteShare};
 use service_machine::spec::Mode;
-use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
+use service_machine::{Instance, InstanceIntent, InstanceState, Spec};
 
 use types::injected_bug::{self, InjectedBug};
 
 use super::eligibility::Reserved;
 use super::observed::is_preemptible;
-use super::{Context, Draft, HOST_LIMIT_RECHECK_MS, ObservedHost, ObservedSite, eligibility};
+use super::{Context, Draft, HOST_LIMIT_RECHECK_MS, HostView, ObservedHost, ObservedSite, eligibility};
 use crate::reason::Reason;
 
 /// Interval at which a service checks whether a site is still cut off, which may concern none of its own hosts.
@@ -84,10 +84,10 @@ pub fn join_sites(sites: &[Site], hosts: &mut BTreeMap<u64, ObservedHost>) {
 }
 
 /// A service's instances in each site, without those that are leaving their host.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct SiteCounts(BTreeMap<String, SiteCount>);
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct SiteCount {
     placed: usize,
     /// Instances that have an ordinal of the site, but no host yet.
@@ -95,54 +95,41 @@ struct SiteCount {
 }
 
 impl SiteCounts {
-    /// Counts the instances of a service with the spec `root`. The result is empty if no count can matter.
-    pub(crate) fn new(
+    /// Counts instances of a service with the spec `root`. The result is empty if no count can matter.
+    pub(crate) fn new<'i>(
         root: &Spec,
-        hosts: &BTreeMap<u64, ObservedHost>,
-        instances: &[Instance],
+        hosts: &HostView,
+        instances: impl IntoIterator<Item = &'i Instance>,
     ) -> SiteCounts {
         let mut counts = SiteCounts::default();
-        if !uses_sites(root, hosts) {
-            return counts;
-        }
-        // Every pass counts all instances, so sites are looked up by name only once per host.
-        let mut placed: BTreeMap<u64, _> = hosts.iter().map(|(id, host)| (*id, (host, 0))).collect();
-        for instance in instances {
-            match placed.get_mut(&instance.host) {
-                Some((host, count)) => *count += usize::from(stays_on(instance, host)),
-                None => counts.adjust(root, hosts, [instance], 1),
-            }
-        }
-        for (host, count) in placed.into_values() {
-            if !host.site_name().is_empty() {
-                counts.edit(host.site_name(), |site| site.placed += count);
-            }
+        if uses_sites(root, hosts) {
+            counts.adjust(root, hosts, instances, 1);
         }
         counts
     }
 
-    /// Accounts for a group's step, whose earlier records are in `stored`.
-    pub(crate) fn update(
-        &mut self,
-        root: &Spec,
-        hosts: &BTreeMap<u64, ObservedHost>,
-        stored: &ServiceRecords,
-        changed: &[Instance],
-    ) {
-        self.adjust(
-            root,
-            hosts,
-            changed.iter().filter_map(|next| stored.instance(next.id)),
-            -1,
-        );
-        self.adjust(root, hosts, changed, 1);
+    /// Replaces a part of the counts.
+    pub(crate) fn replace(&mut self, old: &SiteCounts, new: &SiteCounts) {
+        for (site, count) in &new.0 {
+            self.edit(site, |own| {
+                own.placed += count.placed;
+                own.bound += count.bound;
+            });
+        }
+        for (site, count) in &old.0 {
+            self.edit(site, |own| {
+                own.placed -= count.placed;
+                own.bound -= count.bound;
+            });
+        }
+        self.0.retain(|_, count| *count != SiteCount::default());
     }
 
     /// Adds or, with a negative `change`, subtracts instances.
     fn adjust<'i>(
         &mut self,
         root: &Spec,
-        hosts: &BTreeMap<u64, ObservedHost>,
+        hosts: &HostView,
         instances: impl IntoIterator<Item = &'i Instance>,
         change: isize,
     ) {
@@ -187,8 +174,8 @@ impl SiteCounts {
     }
 }
 
-fn uses_sites(root: &Spec, hosts: &BTreeMap<u64, ObservedHost>) -> bool {
-    !root.sites.is_empty() || hosts.values().any(|host| host.site.is_some())
+fn uses_sites(root: &Spec, hosts: &HostView) -> bool {
+    !root.sites.is_empty() || hosts.roster().has_sites()
 }
 
 /// Whether an instance counts for the site of its host.
@@ -281,9 +268,12 @@ pub(super) fn site_counts(context: &Context<'_>, draft: &Draft<'_>, except: Opti
 
 /// The status of the registered sites that have a host.
 fn observed_sites<'a>(context: &Context<'a>) -> BTreeMap<&'a str, ObservedSite> {
-    let hosts = context.input.hosts.values();
-    hosts
-        .filter_map(|host| Some((host.site_name(), host.site?)))
+    let hosts = context.input.hosts;
+    let roster = hosts.roster().iter();
+    let one_per_site: BTreeMap<&str, u64> = roster.map(|(id, host)| (host.site_name(), id)).collect();
+    let sites = one_per_site.into_iter();
+    sites
+        .filter_map(|(name, id)| Some((name, hosts[&id].site?)))
         .collect()
 }
 
@@ -328,7 +318,7 @@ pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &mut Draft<'_>) -
     if !root.has_ordinal_ranges() {
         return Some(choice);
     }
-    if hosts.values().any(|host| host.reachability_unknown) {
+    if hosts.roster().has_unknown() {
         draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
         return None;
     }

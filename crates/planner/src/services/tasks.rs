@@ -94,7 +94,7 @@ pub(super) fn plan(
     } = draft.finish();
     step.operations = changed.into_iter().chain(scheduled).collect();
     step.status = (status != all.service.status).then_some(status);
-    volumes::plan_volumes(all, input.hosts, input.now_ms, &mut plan);
+    volumes::plan_ungrouped_volumes(input, &mut plan);
     plan.with_step(all, step)
 }
 
@@ -235,7 +235,7 @@ fn begin_attempts(context: &Context<'_>, draft: &mut Draft<'_>, policy: &TaskPol
 
 /// Whether a host may still run an attempt that no open run knows, as after a restore.
 fn has_stray_process(context: &Context<'_>, draft: &Draft<'_>) -> bool {
-    context.input.hosts.values().any(|host| {
+    context.input.hosts.iter().any(|(_, host)| {
         let mut reports = host.report.instances.iter();
         let is_running = reports.any(|(id, report)| {
             matches!(report.process, ProcessStatus::Running { .. })

@@ -7,12 +7,12 @@
 //! Hosts report the directories that they retain, so one is found even if the records never knew of it, as after
 //! a cluster restore. Its retention period starts then, however long the host was away.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use service_machine::{Desired, Instance, ServiceRecords, Volume, VolumeId};
 use types::limits::RETAINED_VOLUMES;
 
-use super::{Context, Draft, ObservedHost, ServicePlan};
+use super::{Context, Draft, HostView, ServiceInput, ServicePlan};
 
 /// The partition clock survives a change of leader only up to the last log entry. Rewriting an expiring record
 /// at this interval bounds the time that an idle partition loses.
@@ -93,10 +93,18 @@ pub(super) fn reuse_volume(context: &Context<'_>, draft: &mut Draft<'_>, new: &m
     true
 }
 
+/// Like [`plan_volumes`], for a service without components.
+pub(super) fn plan_ungrouped_volumes(input: ServiceInput<'_>, plan: &mut ServicePlan) {
+    let all = input.records;
+    let attached: BTreeSet<VolumeId> = all.instances.iter().filter_map(Instance::volume_id).collect();
+    plan_volumes(all, input.hosts, |id| attached.contains(&id), input.now_ms, plan);
+}
+
 /// Adds the changes that follow from the hosts' reports and from the retention periods to `plan`.
 pub(crate) fn plan_volumes(
     all: &ServiceRecords,
-    hosts: &BTreeMap<u64, ObservedHost>,
+    hosts: &HostView,
+    is_attached: impl Fn(VolumeId) -> bool,
     now_ms: u64,
     plan: &mut ServicePlan,
 ) {
@@ -107,19 +115,21 @@ pub(crate) fn plan_volumes(
     else {
         return;
     };
-    let attached: BTreeSet<VolumeId> = all.instances.iter().filter_map(Instance::volume_id).collect();
     let is_deleted = all.service.desired() == Desired::Deleted;
     let restore_epoch = all.service.restore_epoch;
     let mut changed = Vec::new();
     for volume in &all.volumes {
-        let is_settled = hosts.get(&volume.id.host).is_none_or(|host| {
-            // A legacy host erases a released volume because the assignments that precede this plan omit it.
-            let is_erased =
-                host.report.erased.contains(&volume.id.directory) || (host.legacy && host.is_reachable());
-            // An unreachable host erases a deleted service's data when it returns.
-            (volume.released && is_erased) || (is_deleted && host.unreachable)
-        });
-        if is_settled || attached.contains(&volume.id) {
+        let is_ending = volume.released || is_deleted;
+        let host = is_ending.then(|| hosts.get(&volume.id.host)).flatten();
+        let is_settled = !hosts.contains_key(&volume.id.host)
+            || host.is_some_and(|host| {
+                // A legacy host erases a released volume because the assignments that precede this plan omit it.
+                let is_erased =
+                    host.report.erased.contains(&volume.id.directory) || (host.legacy && host.is_reachable());
+                // An unreachable host erases a deleted service's data when it returns.
+                (volume.released && is_erased) || (is_deleted && host.unreachable)
+            });
+        if is_settled || is_attached(volume.id) {
             plan.removed_volumes.push(volume.id);
             continue;
         }
@@ -141,17 +151,18 @@ pub(crate) fn plan_volumes(
             changed.push(next);
         }
     }
-    let unattached = reported
-        .into_iter()
-        .filter(|volume| !attached.contains(&volume.id));
+    let unattached = reported.into_iter().filter(|volume| !is_attached(volume.id));
     changed.extend(unattached.take(RETAINED_VOLUMES.saturating_sub(all.volumes.len())));
     plan.volumes.extend(changed.into_iter().take(CHANGES_PER_STEP));
 }
 
 /// The retained directories that have no record.
-fn reported_volumes(all: &ServiceRecords, hosts: &BTreeMap<u64, ObservedHost>, now_ms: u64) -> Vec<Volume> {
+fn reported_volumes(all: &ServiceRecords, hosts: &HostView, now_ms: u64) -> Vec<Volume> {
     let mut found = Vec::new();
-    for (host, observed) in hosts.iter().filter(|(_, host)| host.is_reachable()) {
+    for host in hosts.retaining() {
+        let Some(observed) = hosts.get(&host).filter(|host| host.is_reachable()) else {
+            continue;
+        };
         for (directory, reported) in observed
             .report
             .directories
@@ -159,7 +170,7 @@ fn reported_volumes(all: &ServiceRecords, hosts: &BTreeMap<u64, ObservedHost>, n
             .filter(|(_, reported)| reported.retained)
         {
             let id = VolumeId {
-                host: *host,
+                host,
                 directory: *directory,
             };
             if all.volumes.binary_search_by_key(&id, |volume| volume.id).is_ok() {

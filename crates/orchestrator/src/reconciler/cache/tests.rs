@@ -68,7 +68,7 @@ impl Leader {
         self.cache = cache.expect("read").expect("the service exists");
         let stored = read::service_records(&self.view, SPACE).expect("read");
         assert_eq!(Some(&self.cache.records), stored.as_ref());
-        assert_eq!(self.cache.used_hosts, used_hosts(&self.cache.records));
+        assert_eq!(self.cache.residents, Residents::of(&self.cache.records));
         let changed = self.cache.changed_hosts.replace(ChangedHosts::new())?;
         for ((host, mut known), new) in HOSTS.zip(before).zip(self.assignments()) {
             match changed.get(&host) {
@@ -95,7 +95,13 @@ impl Leader {
     fn assignments(&self) -> Vec<v1::HostOrders> {
         let unfenced = |host| v1::HostOrders {
             fence: None,
-            ..for_host(&key_space(), &self.cache.records, host, None)
+            ..for_host(
+                &key_space(),
+                &self.cache.records,
+                &self.cache.residents,
+                host,
+                None,
+            )
         };
         HOSTS.map(unfenced).collect()
     }
@@ -106,7 +112,11 @@ impl Leader {
         let records = &self.cache.records;
         let input = ComponentInput {
             records,
-            hosts: HOSTS.map(|id| (id, obedient_host(records, id))).collect(),
+            hosts: HOSTS
+                .map(|id| (id, obedient_host(records, id)))
+                .collect::<BTreeMap<_, _>>()
+                .into(),
+            reported: Default::default(),
             now_ms: 0,
             wall_ms: 0,
         };

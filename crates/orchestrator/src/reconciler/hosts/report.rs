@@ -119,28 +119,31 @@ impl ServiceReport {
         }
     }
 
-    /// Applies a partial report, which leaves the usage as it is. Returns whether only positions have advanced.
-    pub(super) fn update(&mut self, changes: v1::HostFacts) -> bool {
+    /// Applies a partial report, which leaves the usage as it is. Returns the instances that have changed in more than a routine
+    /// advance of their position.
+    pub(super) fn update(&mut self, changes: v1::HostFacts) -> Vec<u64> {
         let instances = &mut Arc::make_mut(&mut self.content).instances;
-        let mut is_routine = true;
+        let mut changed = Vec::new();
         for moved in changes.positions {
             if let Some(role) = instances
                 .get_mut(&moved.instance)
                 .and_then(|known| known.role.as_mut())
             {
-                is_routine &= role.is_expected_to_advance() && moved.position >= role.position;
+                let is_routine = role.is_expected_to_advance() && moved.position >= role.position;
+                changed.extend((!is_routine).then_some(moved.instance));
                 role.position = moved.position;
                 role.applied = moved.applied;
             }
         }
         for status in changes.instances {
             if let Some(known) = instances.get_mut(&status.instance) {
+                let id = status.instance;
                 let observed = observe(status, changes.restore_epoch);
-                is_routine &= observed.has_only_advanced(known);
+                changed.extend((!observed.has_only_advanced(known)).then_some(id));
                 *known = observed;
             }
         }
-        is_routine
+        changed
     }
 }
 

@@ -1,16 +1,22 @@
 //! Tests of host connections, status reports and assignment delivery.
 
+use machine::record::meta::ClusterMap;
 use planner::services::ProcessStatus;
 
 use super::*;
 
-fn host(id: u64) -> Host {
-    Host {
+/// A map with the hosts 1 and 2.
+fn map() -> Arc<ClusterMap> {
+    let host = |id| Host {
         id,
         cpu_milli: 4000,
         memory_bytes: 100,
         ..Host::default()
-    }
+    };
+    Arc::new(ClusterMap {
+        hosts: vec![host(1), host(2)],
+        ..ClusterMap::default()
+    })
 }
 
 fn status_report(service: u32, instances: &[(u64, bool)]) -> v1::HostFacts {
@@ -49,7 +55,7 @@ fn assignment(service: u32, owner_epoch: u64, generation: u64, instances: &[u64]
 
 #[tokio::test(start_paused = true)]
 async fn removing_a_host_closes_its_connection() {
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     let removed = hosts.connect(1, v1::HostHello::default());
     let stays = hosts.connect(2, v1::HostHello::default());
     hosts.remove(1);
@@ -66,36 +72,36 @@ async fn removing_a_host_closes_its_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn host_is_unreachable_only_after_grace_period() {
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     assert!(!hosts.is_unreachable(1), "this controller has just started");
     let connection = hosts.connect(1, v1::HostHello::default());
     tokio::time::advance(RECONNECT_GRACE).await;
     assert!(!hosts.is_unreachable(1) && hosts.is_unreachable(2));
     hosts.disconnect(1, &connection);
-    assert!(!hosts.is_unreachable(1) && !hosts.is_connected(1));
+    assert!(!hosts.is_unreachable(1) && hosts.connected().is_empty());
     tokio::time::advance(RECONNECT_GRACE).await;
     assert!(hosts.is_unreachable(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn reconnect_closes_old_connection_and_ignores_its_disconnect() {
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     let old = hosts.connect(1, v1::HostHello::default());
     let new = hosts.connect(1, v1::HostHello::default());
     assert_eq!(old.next().await, None);
     hosts.disconnect(1, &old);
-    assert!(hosts.is_connected(1));
+    assert_eq!(hosts.connected(), [1]);
     hosts.close_all();
     assert_eq!(new.next().await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn reported_usage_reduces_free_capacity() {
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     let _connection = hosts.connect(1, v1::HostHello::default());
     hosts.record_report(1, status_report(5, &[(1, true), (2, false)]));
     hosts.record_report(1, status_report(6, &[(1, true)]));
-    let observed = hosts.observe(&[host(1), host(2)], 0);
+    let observed = hosts.observe(&map(), 0);
     assert_eq!(
         (observed[&1].free_cpu_milli, observed[&1].free_memory_bytes),
         (1000, 80)
@@ -106,21 +112,21 @@ async fn reported_usage_reduces_free_capacity() {
     assert!(hosts.hosts_with(5).is_empty());
     assert_eq!(hosts.instances_on(1), 1);
     hosts.record_report(1, status_report(6, &[(1, false), (2, false)]));
-    let observed = &hosts.observe(&[host(1)], 0)[&1];
+    let observed = &hosts.observe(&map(), 0)[&1];
     assert_eq!((observed.free_cpu_milli, observed.free_memory_bytes), (2000, 90));
     assert_eq!((observed.starting, observed.stopping), (2, 0));
     let mut report = status_report(7, &[(1, false), (2, false), (3, true)]);
     report.instances[0].stopping = true;
     hosts.record_report(1, report);
-    let observed = &hosts.observe(&[host(1)], 0)[&1];
+    let observed = &hosts.observe(&map(), 0)[&1];
     assert_eq!((observed.starting, observed.stopping), (3, 1));
     hosts.record_report(1, status_report(7, &[]));
-    assert_eq!(hosts.observe(&[host(1)], 0)[&1].stopping, 0);
+    assert_eq!(hosts.observe(&map(), 0)[&1].stopping, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn instance_status_comes_only_from_assigned_host() {
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     let _connections = (
         hosts.connect(1, v1::HostHello::default()),
         hosts.connect(2, v1::HostHello::default()),
@@ -174,7 +180,7 @@ async fn partial_reports_have_the_effect_of_full_ones() {
         });
         report
     };
-    let hosts = Hosts::default();
+    let hosts = Arc::new(Hosts::default());
     let mut previous = report(5, v1::RoleAction::RoleFollow, true);
     for host in [1, 2] {
         hosts.connect(host, v1::HostHello::default());
@@ -191,7 +197,7 @@ async fn partial_reports_have_the_effect_of_full_ones() {
         assert_eq!(changes.instances.len() + changes.positions.len(), 1);
         assert_eq!(hosts.record_report(1, changes), is_routine);
         assert_eq!(hosts.record_report(2, next.clone()), is_routine);
-        let observed = hosts.observe(&[host(1), host(2)], 7);
+        let observed = hosts.observe(&map(), 7);
         assert_eq!(observed[&1].report, observed[&2].report);
         previous = next;
     }
@@ -226,4 +232,49 @@ async fn partial_assignments_are_merged_until_sent_and_hide_no_full_one() {
     assert_eq!(running(&known), 3);
     connection.send_assignment(full.clone());
     assert_eq!(next().await, full);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shared_roster_follows_connections_and_time() {
+    let hosts = Arc::new(Hosts::default());
+    let map = map();
+    let first = || hosts.observe(&map, 0)[&1].clone();
+    assert!(first().reachability_unknown);
+    let connection = hosts.connect(1, v1::HostHello::default());
+    assert!(first().is_reachable());
+    hosts.set_silent(1, &connection, Some(Duration::ZERO));
+    assert_eq!(first().silent_ms, 1);
+    hosts.set_silent(1, &connection, None);
+    assert_eq!(first().silent_ms, 0);
+    tokio::time::advance(RECONNECT_GRACE).await;
+    hosts.disconnect(1, &connection);
+    assert!(first().agent_exited);
+    tokio::time::advance(RECONNECT_GRACE / 2).await;
+    assert!(first().is_reachable() && first().silent_ms >= 2500);
+    assert_eq!(hosts.reconnecting(), [1]);
+    tokio::time::advance(RECONNECT_GRACE / 2).await;
+    assert!(first().unreachable);
+    hosts.connect(1, v1::HostHello::default());
+    assert!(first().just_connected);
+    tokio::time::advance(Duration::from_secs(10)).await;
+    assert!(!first().just_connected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn news_names_each_report_that_has_changed_even_if_it_has_changed_back() {
+    let hosts = Hosts::default();
+    hosts.take_news(5);
+    hosts.connect(1, v1::HostHello::default());
+    let ready = status_report(5, &[(1, true), (2, true)]);
+    hosts.record_report(1, ready.clone());
+    assert_eq!(hosts.take_news(5).arrived, BTreeSet::from([1]));
+    hosts.record_report(1, status_report(5, &[(1, true), (2, false)]));
+    hosts.record_report(1, ready);
+    hosts.record_report(1, status_report(6, &[(3, true)]));
+    assert_eq!(hosts.take_news(5).reported.instances, BTreeSet::from([2]));
+    assert_eq!(hosts.take_news(5), HostNews::default());
+    // A new connection clears the reports.
+    hosts.connect(1, v1::HostHello::default());
+    assert_eq!(hosts.take_news(5).reported.instances, BTreeSet::from([1, 2]));
+    assert!(hosts.hosts_with(5).is_empty());
 }

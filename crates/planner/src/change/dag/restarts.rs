@@ -7,7 +7,7 @@ use crate::change::waves::{Shard, Waves};
 
 impl Dag {
     pub(super) fn add_components(&mut self, spec: &Spec, components: &[Waves]) {
-        let has_steps = |waves: &&Waves| waves.members().next().is_some();
+        let has_steps = |waves: &&Waves| waves.members() > 0;
         let mut ends: Vec<(&str, u32)> = Vec::new();
         for waves in components.iter().filter(has_steps) {
             let earlier = spec.predecessors(waves.name);
@@ -35,8 +35,10 @@ impl Dag {
             .rules
             .iter()
             .rposition(|wave| wave.needs_approval && waves.is_gated && !waves.is_minor);
-        let last = waves
-            .members()
+        let shards = waves.shards();
+        let last = shards
+            .iter()
+            .flat_map(|shard| &shard.members)
             .map(|member| member.wave)
             .chain(approval)
             .max()
@@ -55,7 +57,7 @@ impl Dag {
                 is_gated = true;
             }
             steps.clear();
-            for shard in &waves.shards {
+            for shard in &shards {
                 self.add_restarts(waves, shard, index, &gates, is_gated, &mut steps);
             }
             if index < last && !steps.is_empty() {

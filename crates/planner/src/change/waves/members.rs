@@ -1,22 +1,24 @@
-//! The instances that a plan restarts, by shard, and which of them a wave selects.
+//! The instances that a plan restarts, by shard.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use service_machine::change::ChangePlan;
+use service_machine::change::DesiredState;
 use service_machine::group::{RolePhase, Stage};
-use service_machine::policy::{Wave, WaveKind};
-use service_machine::workload::{Election, PRIMARY, hook};
-use service_machine::{Group, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec, StopReason};
+use service_machine::workload::{Election, hook};
+use service_machine::{
+    Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec, StopReason,
+};
 
-use super::{base_version, is_at_target};
-use crate::change::track::size;
-use crate::change::{instances_of, is_up, waives_restart};
+use super::is_at_target;
+use crate::change::{instances_of, is_up};
 use crate::components::groups_of;
 use crate::reason::Reason;
+use crate::sum::{Least, sum_struct};
 
 /// The wave of a member that no wave has selected yet.
-const UNASSIGNED: usize = usize::MAX;
+pub(super) const UNASSIGNED: usize = usize::MAX;
 
 /// The order in which a wave of a given size takes members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,8 +45,8 @@ pub(in crate::change) struct Member<'a> {
     pub(super) priority: Priority,
     /// Index of its wave among the service's own.
     pub(in crate::change) wave: usize,
-    /// Its position in the order in which the other tracks count.
-    pub(in crate::change) rank: usize,
+    /// Whether each of the counting tracks has room for it.
+    pub(super) is_counted: Vec<bool>,
     /// Whether every track has room for it.
     pub(in crate::change) is_exposed: bool,
     /// Whether it must stay on its version for now.
@@ -65,63 +67,123 @@ pub(in crate::change) struct Shard<'a> {
     pub(in crate::change) is_exempt: bool,
 }
 
-/// Returns the shards of a component, and the number of its instances that the plan does not concern.
-pub(super) fn read_shards<'a>(
-    all: &'a ServiceRecords,
-    plan: &ChangePlan,
-    name: &str,
-    shards: u32,
-    has_stable: bool,
-) -> (Vec<Shard<'a>>, usize) {
-    let service = &all.service;
-    let base = base_version(all, plan);
-    let waives_restart = waives_restart(all);
-    let is_restarted = |restarts: u64| restarts != service.restarts && !waives_restart;
-    let mut cache: BTreeMap<(u64, u64, u32), bool> = BTreeMap::new();
-    let mut differ = |old: u64, new: u64, ordinal: u32| {
-        let compare = || {
-            all.part(new, name)
-                .zip(all.part(old, name))
-                .is_none_or(|(new, old)| new.changes_instance(old, ordinal))
-        };
-        old != new && *cache.entry((old, new, ordinal)).or_insert_with(compare)
-    };
-    // An instance that has returned to the template from before the plan is a wave's evidence like any other.
-    let is_returning = !plan.is_rollback
-        && all.instances.iter().any(|instance| {
-            instance.component == name
-                && instance.holds_ordinal()
-                && differ(instance.version, service.version, instance.ordinal)
-                && !differ(base, service.version, instance.ordinal)
-        });
-    let mut unaffected = 0;
-    let groups = groups_of(all, name).filter(|group| group.id.shard < shards);
-    let groups = groups.map(Some).chain(name.is_empty().then_some(None));
-    let read = |group: Option<&'a Group>| {
-        let mut members = Vec::new();
-        for instance in instances_of(all, group).filter(|instance| instance.holds_ordinal()) {
-            let ordinal = instance.ordinal;
-            let is_stale =
-                is_restarted(instance.restarts) || differ(instance.version, service.version, ordinal);
-            if is_stale
-                || is_returning
-                || is_restarted(plan.from.restarts)
-                || differ(plan.from.version, service.version, ordinal)
-                || differ(base, service.version, ordinal)
-            {
-                let is_primary = group.is_some_and(|group| group.replication.primary == instance.id);
-                let priority = if !is_stale || !differ(instance.version, base, ordinal) {
-                    Priority::Stable
-                } else if differ(instance.version, service.version, ordinal) {
-                    Priority::Abandoned
-                } else {
-                    Priority::Exposed
-                };
-                members.push(Member::new(instance, is_stale, is_primary, priority));
-            } else {
-                unaffected += 1;
-            }
+/// What decides which instances of a component are members, besides their own records.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Scope {
+    pub(super) from: DesiredState,
+    pub(super) to: DesiredState,
+    /// See [`super::base_version`].
+    pub(super) base: u64,
+    pub(super) shards: u32,
+    pub(super) has_stable: bool,
+    pub(super) is_rollback: bool,
+    pub(super) waives_restart: bool,
+}
+
+sum_struct! {
+    /// How much of a component a plan concerns.
+    pub(in crate::change) struct Extent {
+        /// Instances that go back to the template from before the plan.
+        pub(super) returning: usize,
+        /// The instances of the desired shards that hold an ordinal.
+        pub(super) holders: usize,
+        /// Those of them that are members even if none is returning.
+        pub(super) concerned: usize,
+        pub(in crate::change) stale: usize,
+        /// Desired shards that have not finished their rollouts.
+        pub(super) unfinished_shards: usize,
+        pub(in crate::change) first_failed_switchover: Least<u32>,
+    }
+}
+
+/// Reads single shards of a component.
+pub(super) struct ShardReader<'a> {
+    pub(super) all: &'a ServiceRecords,
+    name: &'a str,
+    pub(super) scope: Scope,
+    /// Whether an instance is returning. One that has done so is a wave's evidence like any other, so all are members.
+    pub(super) is_returning: bool,
+    /// The results of [`ShardReader::differ`].
+    differences: RefCell<BTreeMap<(u64, u64, u32), bool>>,
+}
+
+impl<'a> ShardReader<'a> {
+    pub(super) fn new(all: &'a ServiceRecords, name: &'a str, scope: Scope) -> ShardReader<'a> {
+        ShardReader {
+            all,
+            name,
+            scope,
+            is_returning: false,
+            differences: RefCell::default(),
         }
+    }
+
+    /// The shard numbers of all groups, desired or not.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = u32> + use<'a> {
+        let groups = groups_of(self.all, self.name).map(|group| group.id.shard);
+        groups.chain(self.name.is_empty().then_some(0))
+    }
+
+    /// Looks up a group, which is `Some(None)` in a service without components.
+    pub(super) fn group(&self, shard: u32) -> Option<Option<&'a Group>> {
+        if self.name.is_empty() {
+            return Some(None);
+        }
+        let component = self.name.to_owned();
+        self.all.groups.get(&GroupId { component, shard }).map(Some)
+    }
+
+    /// Whether two versions have different templates for an ordinal.
+    fn differ(&self, old: u64, new: u64, ordinal: u32) -> bool {
+        let compare = || {
+            let parts = self.all.part(new, self.name).zip(self.all.part(old, self.name));
+            parts.is_none_or(|(new, old)| new.changes_instance(old, ordinal))
+        };
+        let mut known = self.differences.borrow_mut();
+        old != new && *known.entry((old, new, ordinal)).or_insert_with(compare)
+    }
+
+    fn is_restarted(&self, restarts: u64) -> bool {
+        restarts != self.scope.to.restarts && !self.scope.waives_restart
+    }
+
+    pub(super) fn extent(&self, number: u32) -> Extent {
+        let Some(group) = self.group(number) else {
+            return Extent::default();
+        };
+        let Scope { to, base, .. } = self.scope;
+        let holders = instances_of(self.all, group).filter(|instance| instance.holds_ordinal());
+        let returning = holders.clone().filter(|instance| {
+            !self.scope.is_rollback
+                && self.differ(instance.version, to.version, instance.ordinal)
+                && !self.differ(base, to.version, instance.ordinal)
+        });
+        let returning = returning.count();
+        let Some(shard) = self.read(number) else {
+            return Extent {
+                returning,
+                ..Extent::default()
+            };
+        };
+        let is_unfinished = |group: &Group| !is_at_target(self.all, group) || group.status.rollout.is_some();
+        Extent {
+            returning,
+            holders: holders.count(),
+            concerned: shard.members.len(),
+            stale: shard.stale().count(),
+            unfinished_shards: group.is_some_and(is_unfinished).into(),
+            first_failed_switchover: Least(shard.failed_switchover().map(|_| number)),
+        }
+    }
+
+    /// Returns a shard whose members have no waves yet, if it exists and is desired.
+    pub(super) fn read(&self, number: u32) -> Option<Shard<'a>> {
+        let Scope { has_stable, .. } = self.scope;
+        let group = self.group(number).filter(|_| number < self.scope.shards)?;
+        let holders = instances_of(self.all, group).filter(|instance| instance.holds_ordinal());
+        let mut members: Vec<Member> = holders
+            .filter_map(|instance| self.member(group, instance))
+            .collect();
         members.sort_by_key(|member| {
             (
                 member.is_primary,
@@ -138,17 +200,37 @@ pub(super) fn read_shards<'a>(
         {
             primary.priority = latest;
         }
-        Shard {
-            number: group.map_or(0, |group| group.id.shard),
+        Some(Shard {
+            number,
             group,
             members,
-            has_begun: group.is_none_or(|group| group.status.rollout.is_some() || is_at_target(all, group)),
-            keeps_order: !plan.is_rollback && group.is_some_and(|group| group.started || has_stable),
+            has_begun: group
+                .is_none_or(|group| group.status.rollout.is_some() || is_at_target(self.all, group)),
+            keeps_order: !self.scope.is_rollback && group.is_some_and(|group| group.started || has_stable),
             is_exempt: !has_stable && group.is_some_and(|group| group.stage() == Stage::Bootstrapping),
-        }
-    };
-    let read = groups.map(read).collect();
-    (read, unaffected)
+        })
+    }
+
+    /// Returns `None` if the plan does not concern the instance.
+    fn member(&self, group: Option<&Group>, instance: &'a Instance) -> Option<Member<'a>> {
+        let Scope { from, to, base, .. } = self.scope;
+        let differ = |old: u64, new: u64| self.differ(old, new, instance.ordinal);
+        let is_stale = self.is_restarted(instance.restarts) || differ(instance.version, to.version);
+        let is_member = is_stale
+            || self.is_returning
+            || self.is_restarted(from.restarts)
+            || differ(from.version, to.version)
+            || differ(base, to.version);
+        let is_primary = group.is_some_and(|group| group.replication.primary == instance.id);
+        let priority = if !is_stale || !differ(instance.version, base) {
+            Priority::Stable
+        } else if differ(instance.version, to.version) {
+            Priority::Abandoned
+        } else {
+            Priority::Exposed
+        };
+        is_member.then(|| Member::new(instance, is_stale, is_primary, priority))
+    }
 }
 
 impl<'a> Member<'a> {
@@ -160,7 +242,7 @@ impl<'a> Member<'a> {
             is_primary,
             priority,
             wave: UNASSIGNED,
-            rank: 0,
+            is_counted: Vec::new(),
             is_exposed: true,
             is_held: false,
         };
@@ -212,6 +294,18 @@ impl<'a> Member<'a> {
 }
 
 impl<'a> Shard<'a> {
+    /// Stands in for a shard that does not exist or is not desired.
+    pub(super) fn empty(number: u32) -> Shard<'a> {
+        Shard {
+            number,
+            group: None,
+            members: Vec::new(),
+            has_begun: false,
+            keeps_order: false,
+            is_exempt: false,
+        }
+    }
+
     pub(in crate::change) fn stale(&self) -> impl Iterator<Item = &Member<'a>> + Clone {
         self.members.iter().filter(|member| member.is_stale)
     }
@@ -269,75 +363,4 @@ impl<'a> Shard<'a> {
         (is_needed && replication.retry_ms > rollout.started_ms && change.from == change.to)
             .then(|| Reason::SwitchoverFailed(format!("{}: {}", group.id, change.reason)))
     }
-}
-
-/// Puts the unassigned members that `rule` selects in wave `index`. Percentages refer to the desired `instances` and
-/// `shard_count`, so that they do not change while instances are missing or surplus.
-pub(super) fn select(
-    shards: &mut [Shard<'_>],
-    index: usize,
-    rule: &Wave,
-    part: &Spec,
-    instances: usize,
-    shard_count: u32,
-) {
-    let is_free = |member: &&mut Member| member.wave == UNASSIGNED;
-    let kind = rule.kind();
-    if kind == Some(WaveKind::Shards) {
-        let priority = |shard: &Shard| {
-            shard
-                .members
-                .iter()
-                .filter(|member| member.wave == UNASSIGNED)
-                .map(|member| member.priority)
-                .min()
-        };
-        let mut order: Vec<(Priority, usize)> = shards
-            .iter()
-            .enumerate()
-            .filter_map(|(position, shard)| Some((priority(shard)?, position)))
-            .collect();
-        order.sort_unstable();
-        for (_, position) in order.into_iter().take(size(rule, shard_count as usize)) {
-            shards[position]
-                .members
-                .iter_mut()
-                .filter(is_free)
-                .for_each(|member| member.wave = index);
-        }
-        return;
-    }
-    if kind == Some(WaveKind::Role) && rule.value != PRIMARY && part.roles.is_some() {
-        // One instance of each shard is left out, also if an updated replica has become the primary.
-        for shard in shards {
-            let taken = shard
-                .members
-                .iter()
-                .filter(|member| member.wave != UNASSIGNED)
-                .count();
-            let free = shard.members.iter_mut().filter(is_free);
-            let mut replicas: Vec<&mut Member> = free
-                .filter(|member| !member.is_primary || member.has_started())
-                .collect();
-            replicas.sort_by_key(|member| member.priority);
-            replicas.truncate((part.scaling.min as usize).saturating_sub(1 + taken));
-            replicas.into_iter().for_each(|member| member.wave = index);
-        }
-        return;
-    }
-    let mut free: Vec<&mut Member> = shards
-        .iter_mut()
-        .flat_map(|shard| &mut shard.members)
-        .filter(is_free)
-        .collect();
-    match kind {
-        Some(WaveKind::Instances) => {
-            free.sort_by_key(|member| member.priority);
-            free.truncate(size(rule, instances));
-        }
-        Some(WaveKind::Site) => free.retain(|member| member.instance.site == rule.value),
-        Some(WaveKind::Role) => free.retain(|member| part.roles.is_some() && member.is_primary),
-        _ => {}
-    }
-    free.into_iter().for_each(|member| member.wave = index);
 }

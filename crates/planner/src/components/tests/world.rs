@@ -307,7 +307,9 @@ impl World {
                 .hosts
                 .iter()
                 .map(|(id, host)| (*id, self.observe(host)))
-                .collect(),
+                .collect::<BTreeMap<_, _>>()
+                .into(),
+            reported: Default::default(),
             now_ms: self.programs.now_ms,
             wall_ms: self.programs.now_ms,
         };

@@ -69,7 +69,8 @@ fn place(sites: Vec<SiteShare>, hosts: u64, shards: u32, size: u32) -> Vec<Insta
     for _ in 0..10 + shards {
         let input = ComponentInput {
             records: &records,
-            hosts: hosts.clone(),
+            hosts: hosts.clone().into(),
+            reported: Default::default(),
             now_ms: NOW_MS,
             wall_ms: NOW_MS,
         };

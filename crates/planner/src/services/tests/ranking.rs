@@ -37,7 +37,7 @@ fn busy(cpu: u32) -> ObservedHost {
 fn placed(scene: &Scene) -> PlacedService {
     PlacedService {
         records: scene.records.clone(),
-        hosts: scene.hosts.clone(),
+        hosts: scene.hosts.clone().into(),
         now_ms: NOW_MS,
     }
 }

@@ -114,7 +114,7 @@ impl Scene {
     pub fn plan(&self) -> ServicePlan {
         let input = ServiceInput {
             records: &self.records,
-            hosts: &self.hosts,
+            hosts: &self.hosts.clone().into(),
             reports: &self.reports,
             now_ms: self.now_ms,
             wall_ms: self.wall_ms,

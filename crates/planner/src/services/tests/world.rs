@@ -267,7 +267,7 @@ impl World {
             observed.labels.insert("zone".into(), zone.into());
             (*id, observed)
         });
-        let hosts = hosts.collect();
+        let hosts = hosts.collect::<BTreeMap<_, _>>().into();
         let input = ServiceInput {
             records: &all,
             hosts: &hosts,
