@@ -310,7 +310,7 @@ impl Basis {
 fn is_in_flight(instance: &Instance) -> bool {
     use InstanceState::*;
     match instance.state() {
-        Pending => instance.host != 0 || instance.text.is_empty(),
+        Pending => instance.assigned_host().is_some() || instance.text.is_empty(),
         Provisioning | Starting | NotReady | Draining | Terminating => true,
         Ready | Offline | Failed | Lost | Quarantined => false,
     }

@@ -14,7 +14,7 @@
 //! | `election` | Who is primary | The draft's group |
 //! | `observe` | Instance states, from reports and timeouts | The draft |
 //! | `replace` | Which instances move to the target now, with `validation`, `prefetch` and `reload` | The draft, permits |
-//! | `count`, `relocate` | Which are added, removed or moved | The draft, permits |
+//! | `count`, `relocate` | Which are added, removed or moved, with `budget` and `removal` | The draft, permits |
 //! | `upgrade` | When the data moves to another version | The draft's group |
 //! | `unknown` | When leases end, and which endpoints are a last resort | The draft |
 //! | `exposure` | The template of each start | The draft |
@@ -31,6 +31,7 @@
 //! - An operator's request takes precedence over the autoscaler.
 
 mod assignments;
+mod budget;
 mod canary;
 mod context;
 mod count;
@@ -53,6 +54,7 @@ mod rank;
 mod rebalance;
 mod reload;
 mod relocate;
+mod removal;
 mod replace;
 mod restarts;
 mod scale;

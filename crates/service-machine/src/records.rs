@@ -162,6 +162,16 @@ impl Instance {
         self.state() == InstanceState::Lost && !matches!(self.cause(), Cause::None | Cause::HostLost)
     }
 
+    /// The host that a rebalance has chosen for it or for its replacement.
+    pub fn destination_host(&self) -> Option<u64> {
+        Some(self.destination).filter(|host| *host != 0)
+    }
+
+    /// Its host, unless it has never had one.
+    pub fn assigned_host(&self) -> Option<u64> {
+        Some(self.host).filter(|host| *host != 0)
+    }
+
     /// The instance's group. Its component is empty in a service without components.
     pub fn group_id(&self) -> GroupId {
         GroupId {

@@ -38,7 +38,9 @@ impl Occupancy {
         spec: &Spec,
         hosts: &mut HostView,
     ) {
-        let placed = instances.clone().filter(|instance| instance.host != 0);
+        let placed = instances
+            .clone()
+            .filter(|instance| instance.assigned_host().is_some());
         let seats = placed.map(|instance| Seat {
             host: instance.host,
             instance: instance.id,
@@ -75,7 +77,10 @@ impl Occupancy {
 
     /// Whether this is what counting all instances gives.
     pub(super) fn matches(&self, all: &ServiceRecords, spec: &Spec, hosts: &HostView) -> bool {
-        let placed = all.instances.iter().filter(|instance| instance.host != 0);
+        let placed = all
+            .instances
+            .iter()
+            .filter(|instance| instance.assigned_host().is_some());
         let residents: BTreeSet<(u64, u64)> = placed.map(|instance| (instance.host, instance.id)).collect();
         let has_load = |(id, _): &(u64, u64)| {
             let host = hosts.get(id);

@@ -1,14 +1,14 @@
 //! Adds and removes instances to match the desired count, and handles host drains and per-instance requests.
 
-use std::cmp::Reverse;
-
 use service_machine::guard::action;
 use service_machine::spec::Mode;
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, StopReason};
 
+use super::budget::{self, Budget, is_in_place};
+use super::removal::removal_order;
 use super::{
-    Context, Draft, Goal, ObservedHost, Permits, disruption, exposure, lifecycle, permits, relocate, replace,
-    sites, unknown, volumes,
+    Context, Draft, Goal, ObservedHost, Permits, disruption, exposure, lifecycle, permits, relocate, sites,
+    unknown, volumes,
 };
 
 /// Deletes the records of removed instances that are known not to be running, and of lost instances whose
@@ -123,35 +123,20 @@ fn remove(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, i
     disruption::stop(context, draft, permits, id, text);
 }
 
-/// Adds missing instances and removes surplus ones. Rollouts and drains may exceed the desired count.
+/// Adds missing instances and removes surplus ones.
 fn resize(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
     // Awaited instances serve no requests, so they never take the place of the last one that does.
     let is_serving = draft.holders().any(Instance::is_serving);
     let awaited = sites::awaited_ordinals(context, draft).len();
-    let needed = desired
+    let reachable = desired
         .saturating_sub(awaited)
         .max(desired.min(usize::from(is_serving)));
-    let drain_surge = drain_hosts(context, draft, permits, needed);
+    let outgoing = budget::outgoing(context, draft, reachable);
+    let denied = remove_outgoing(context, draft, permits, &outgoing.unneeded);
+    let replacements = budget::replacements(context, draft, &outgoing, denied);
+    let Budget { missing, surge } = budget::budget(context, draft, desired, reachable, replacements);
     let active = draft.ids(Instance::holds_ordinal);
-    let missing = (needed + drain_surge).saturating_sub(active.len() + draft.added.len());
-    let surge = match &draft.status.rollout {
-        Some(_) if replace::is_resting(context, draft) => 0,
-        Some(rollout) if rollout.mode() == Mode::Rolling => context.spec.update.max_surge as usize,
-        _ => 0,
-    };
-    let headroom = match &draft.status.rollout {
-        None if drain_surge == 0 => missing,
-        // A removed instance waits for its replacement to copy the data.
-        _ if context.spec.is_replicated() && surge == 0 => missing,
-        _ => (desired + surge + drain_surge).saturating_sub(replace::count_for_surge(draft)),
-    };
-    add(
-        context,
-        draft,
-        missing.min(headroom),
-        exposure::version_for_gap(context),
-        "",
-    );
+    add(context, draft, missing, exposure::version_for_gap(context), "");
     // In a blue-green rollout, old and new instances are trimmed separately. Counted together, they would
     // be created and removed forever.
     let is_green = |id: &u64| {
@@ -161,47 +146,24 @@ fn resize(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, d
     };
     let (new, others): (Vec<u64>, Vec<u64>) = active.into_iter().partition(is_green);
     trim(context, draft, permits, new, desired);
-    trim(context, draft, permits, others, desired + surge + drain_surge);
+    trim(context, draft, permits, others, desired + surge);
 }
 
-/// Removes instances from draining hosts as their replacements become ready, and returns how many extra
-/// instances may exist for that purpose. Does nothing while a rollout replaces instances, since the new ones
-/// avoid draining hosts anyway.
-fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) -> usize {
-    let on_draining_host = |instance: &Instance| {
-        instance.holds_ordinal()
-            && instance.state().should_run()
-            && (relocate::is_leaving_host(context, instance) || exposure::is_superseded(context, instance))
-    };
-    let mut draining = draft.ids(on_draining_host);
-    let existing = draft.holders().count().saturating_sub(desired);
-    if draining.is_empty() || !replace::is_resting(context, draft) {
-        // The rollout may be updating a replacement, which must not be trimmed during that update.
-
-        return existing
-            .min(draining.len())
-            .min(usize::from(is_in_place(context)));
-    }
-    let is_retained = |instance: &Instance| {
-        instance.holds_ordinal() && instance.is_serving() && !on_draining_host(instance)
-    };
-    let needed = draft
-        .expected_ready(desired)
-        .saturating_sub(draft.ids(is_retained).len());
-    // An instance with a lease stops first, provided that another host can take its replacement.
-    let has_lease = context.spec.launch.on_disconnect.is_some();
-    let stops_first =
-        has_lease && relocate::has_host_for(context, draft, &draft.instances[&draining[0]], |_, _| true);
-    let needed = needed.saturating_sub(usize::from(stops_first));
-    draining.sort_by_key(|id| Reverse(scale_down_rank(draft.instances[id].state())));
-    let unneeded = draining.split_off(needed.min(draining.len()));
+/// Removes outgoing instances as far as the guard permits. Returns how many it has denied.
+fn remove_outgoing(
+    context: &Context<'_>,
+    draft: &mut Draft<'_>,
+    permits: &mut Permits,
+    ids: &[u64],
+) -> usize {
     let mut denied = 0;
-    for id in unneeded {
-        let (action, text) = if draft.instances[&id].moving {
+    for &id in ids {
+        let instance = &draft.instances[&id];
+        let (action, text) = if instance.moving {
             (action::REBALANCE, "replaced on a more suitable host")
-        } else if exposure::is_superseded(context, &draft.instances[&id]) {
+        } else if exposure::is_superseded(context, instance) {
             (
-                permits::stop_action(context, &draft.instances[&id]),
+                permits::stop_action(context, instance),
                 "replaced by a restarted instance",
             )
         } else {
@@ -213,21 +175,7 @@ fn drain_hosts(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permi
             denied += 1
         }
     }
-    if has_lease {
-        return 0;
-    }
-    let step = (context.spec.update.max_surge as usize).max(1);
-    let extra = (draining.len() + denied).min(step).max(denied);
-    // A paused plan keeps the replacements that exist, and starts no others.
-    if draining.iter().any(|id| context.may_move(&draft.instances[id])) {
-        extra
-    } else {
-        extra.min(existing)
-    }
-}
-
-fn is_in_place(context: &Context<'_>) -> bool {
-    context.spec.update.mode() == Mode::Rolling && context.spec.update.max_surge == 0
+    denied
 }
 
 /// Scales `ids` down to `desired` instances, removing the least valuable first.
@@ -256,61 +204,6 @@ fn trim(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, ids
         });
         remove(context, draft, permits, id, "scaled down");
     }
-}
-
-/// Sorts `ids`, of which `desired` remain, so that the least valuable come first.
-fn removal_order(context: &Context<'_>, draft: &Draft<'_>, mut ids: Vec<u64>, desired: usize) -> Vec<u64> {
-    let site_ranks = sites::surplus_ranks(context, draft, &ids);
-    let has_ranges = context.root.has_ordinal_ranges();
-    let select = |predicate: &dyn Fn(&Instance) -> bool| -> Vec<u64> {
-        ids.iter()
-            .copied()
-            .filter(|id| predicate(&draft.instances[id]))
-            .collect()
-    };
-    // While a gate is closed, the target shrinks with the service instead of being all that is left of it.
-    let mut shed = select(&|instance| context.holds.is_partial && exposure::is_exposed(context, instance));
-    let before = ids
-        .len()
-        .saturating_sub(context.spec.update.max_surge as usize)
-        .max(desired)
-        .max(1);
-    shed.drain(..(shed.len() * desired).div_ceil(before));
-    // An operator expects to bring an offline instance back, but the service needs some that are online.
-    let mut offline = select(&|instance| instance.intent() == InstanceIntent::Offline);
-    offline.drain(
-        ..offline
-            .len()
-            .min(desired.saturating_sub(context.needed_to_serve())),
-    );
-    ids.sort_by_cached_key(|id| {
-        let instance = &draft.instances[id];
-        // Without copies, each ordinal has data of its own, so the highest goes whatever its state.
-        let is_unique = instance.pinned && !context.spec.is_replicated();
-        let state = if instance.state() == InstanceState::Ready && !instance.is_serving() {
-            InstanceState::NotReady
-        } else {
-            instance.state()
-        };
-        (
-            instance.id == draft.group.replication.primary,
-            Reverse(site_ranks.get(id).filter(|_| is_unique && has_ranges)),
-            Reverse(if is_unique { instance.ordinal } else { 0 }),
-            offline.binary_search(id).is_err(),
-            if instance.intent() == InstanceIntent::Offline {
-                scale_down_rank(InstanceState::Offline)
-            } else {
-                scale_down_rank(state)
-            },
-            // Idle instances are removed before those working on a job.
-            instance.job != 0,
-            shed.binary_search(id).is_err() && !exposure::is_abandoned(context, instance),
-            context.is_current(instance),
-            Reverse(site_ranks.get(id)),
-            Reverse(instance.ordinal),
-        )
-    });
-    ids
 }
 
 /// Reinstates lost instances whose host is reachable again, or removes them if their ordinal is taken.
@@ -369,7 +262,7 @@ fn add(context: &Context<'_>, draft: &mut Draft<'_>, count: usize, version: u64,
     else {
         return;
     };
-    let mut moved = draft.ids(|old| old.destination != 0 && (old.moving || !old.holds_ordinal()));
+    let mut moved = draft.ids(|old| old.destination_host().is_some() && (old.moving || !old.holds_ordinal()));
     for _ in 0..count {
         let replaced = moved.pop();
         let destination = replaced.map_or(0, |id| draft.instances[&id].destination);
@@ -397,19 +290,5 @@ fn add(context: &Context<'_>, draft: &mut Draft<'_>, count: usize, version: u64,
         if let Some(id) = replaced {
             draft.edit(id, |old| old.destination = 0);
         }
-    }
-}
-
-/// Ranks instance states for scaling down. The lowest rank is removed first.
-fn scale_down_rank(state: InstanceState) -> u8 {
-    match state {
-        InstanceState::Failed | InstanceState::Lost | InstanceState::Quarantined => 0,
-        InstanceState::Pending | InstanceState::Terminating | InstanceState::Draining => 1,
-        InstanceState::Provisioning => 2,
-        InstanceState::Starting => 3,
-        InstanceState::NotReady => 4,
-        InstanceState::Ready => 5,
-        // An operator took it offline and expects to bring it back.
-        InstanceState::Offline => 6,
     }
 }

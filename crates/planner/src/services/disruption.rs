@@ -80,7 +80,7 @@ pub(super) fn keep_indispensable(context: &Context<'_>, draft: &mut Draft<'_>, i
 }
 
 /// Whether the limits allow another stop on this host. If not, schedules a recheck.
-pub(super) fn may_stop(context: &Context<'_>, draft: &mut Draft<'_>, host: u64) -> bool {
+pub(super) fn may_stop(context: &Context<'_>, draft: &Draft<'_>, host: u64) -> bool {
     let all_stop = !matches!(context.goal, Goal::Run(_));
     let allowed = (all_stop || draft.stopping.in_service < context.limits.stopping)
         && draft.stopping.on_host(context.input.hosts, host) < context.limits.stopping_on_host;
@@ -264,6 +264,13 @@ pub(super) fn hand_over(context: &Context<'_>, draft: &mut Draft<'_>, instance: 
         return replication.phase() != RolePhase::Demoting;
     }
     let Some(candidate) = election::switchover_candidate(context, draft, 0) else {
+        // Its stop would be taken for a failure, and an asynchronous replica would succeed it without the last writes.
+        if roles.acks == 0
+            && instance.state() == InstanceState::Ready
+            && election::has_successor(context, draft)
+        {
+            return false;
+        }
         // The replicas need time to follow a primary that has only just been chosen.
         let is_peer = |other: &Instance| other.id != instance.id && other.intent() == InstanceIntent::Same;
         return !draft.holders().any(is_peer) || draft.has_elapsed(replication.since_ms, BROKEN_AFTER_MS);
@@ -312,7 +319,7 @@ pub(super) fn restart_for_files(context: &Context<'_>, draft: &mut Draft<'_>, pe
 }
 
 /// Whether a replica has only just lost its link. The primary may have failed, and a failover cannot count a restarted member.
-fn may_have_lost_primary(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) -> bool {
+fn may_have_lost_primary(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
     let role = election::live(context, draft, instance.id).and_then(|report| report.role.as_ref());
     role.is_some_and(|role| role.role == REPLICA && !role.linked)
         && draft

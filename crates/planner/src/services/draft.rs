@@ -1,5 +1,6 @@
 //! The working copy of a group's records, which the stages change.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use service_machine::{
@@ -25,8 +26,11 @@ pub(super) struct Draft<'a> {
     pub(super) group: Group,
     /// What prevents progress, if that is more important than the state of any one instance.
     pub(super) blocked: Option<Reason>,
-    /// The wake-up time and the changes to volumes.
+    /// The changes to volumes.
     pub(super) plan: ServicePlan,
+    /// The earliest time at which a decision could turn out differently. It is no part of the records, so code that only
+    /// reads those can lower it.
+    wake_ms: Cell<Option<u64>>,
 }
 
 /// The result of all stages.
@@ -56,18 +60,23 @@ impl<'a> Draft<'a> {
             group,
             blocked: None,
             plan: ServicePlan::default(),
+            wake_ms: Cell::default(),
         }
     }
 
     /// Schedules another pass no later than `at_ms`.
-    pub(super) fn wake(&mut self, at_ms: u64) {
-        self.plan.wake(at_ms);
+    pub(super) fn wake(&self, at_ms: u64) {
+        self.wake_ms
+            .update(|earlier| Some(earlier.map_or(at_ms, |earlier| earlier.min(at_ms))));
     }
 
     /// Whether `duration_ms` has elapsed since `since_ms`. If not, schedules a pass for that time.
-    pub(super) fn has_elapsed(&mut self, since_ms: u64, duration_ms: u64) -> bool {
-        self.plan
-            .has_elapsed(self.now_ms, since_ms.saturating_add(duration_ms))
+    pub(super) fn has_elapsed(&self, since_ms: u64, duration_ms: u64) -> bool {
+        let at_ms = since_ms.saturating_add(duration_ms);
+        if at_ms > self.now_ms {
+            self.wake(at_ms);
+        }
+        at_ms <= self.now_ms
     }
 
     pub(super) fn edit(&mut self, id: u64, change: impl FnOnce(&mut Instance)) {
@@ -150,7 +159,10 @@ impl<'a> Draft<'a> {
             status: self.status,
             group: self.group,
             step,
-            plan: self.plan,
+            plan: ServicePlan {
+                wake_ms: self.wake_ms.get(),
+                ..self.plan
+            },
         }
     }
 }

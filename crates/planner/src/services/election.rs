@@ -149,6 +149,16 @@ pub(super) fn is_fenced(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bo
     confirmed(context, draft, id, RoleAction::Fence).is_some()
 }
 
+/// Whether a failover could promote a replica now, even one that is leaving the group.
+pub(super) fn has_successor(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+    draft.group.replication.replicas().any(|member| {
+        let instance = draft.instances.get(&member.instance);
+        member.in_sync
+            && instance.is_some_and(|instance| context.priority(instance) > 0)
+            && probed(context, draft, member.instance).is_some()
+    })
+}
+
 /// Whether the primary's process has ended, or its host has been silent for as long as a failover waits.
 pub(super) fn is_primary_gone(context: &Context<'_>, draft: &Draft<'_>) -> bool {
     let replication = &draft.group.replication;

@@ -105,7 +105,7 @@ pub(super) fn take_permit(
 /// Whether [`take_permit`] would succeed. If not, the status says why.
 pub(super) fn would_permit(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
+    draft: &Draft<'_>,
     permits: &mut Permits,
     id: u64,
     action: &'static str,
@@ -130,7 +130,7 @@ pub(super) fn would_permit(
     };
     let retry_ms = denial.retry_ms().filter(|retry_ms| *retry_ms != 0);
     match (context.directive, retry_ms) {
-        (None, Some(retry_ms)) => draft.plan.wake(context.input.now_ms.saturating_add(retry_ms)),
+        (None, Some(retry_ms)) => draft.wake(context.input.now_ms.saturating_add(retry_ms)),
         (None, None) => {}
         // The group is planned again anyway when its own instances change.
         _ if permits
@@ -152,7 +152,7 @@ pub(super) fn would_permit(
 }
 
 /// A member with a full copy needs a permit even while it is briefly not ready, as it is after a switchover.
-fn needs_permit(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits, id: u64) -> bool {
+fn needs_permit(context: &Context<'_>, draft: &Draft<'_>, permits: &Permits, id: u64) -> bool {
     let instance = &draft.instances[&id];
     if !permits.gate.requires_permits() || instance.has_permit() {
         return false;

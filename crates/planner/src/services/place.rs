@@ -86,7 +86,7 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
             .site_of_ordinal(instance.ordinal)
             .or(exposure::bound_site(context, instance));
         let kind = (instance.version, site.map(str::to_owned));
-        let is_typical = (instance.host, instance.destination) == (0, 0)
+        let is_typical = instance.assigned_host().or(instance.destination_host()).is_none()
             && context.spec.overrides_for(instance.ordinal).next().is_none();
         let known = start_blocker(context, draft, instance).map(HostChoice::Waits);
         let known = known.or_else(|| failed.get(&kind).filter(|_| is_typical).cloned());
@@ -256,8 +256,8 @@ fn shortlisted(
 ) -> Vec<u64> {
     let hosts = context.input.hosts;
     let instance = constraints.instance;
-    let is_typical =
-        instance.destination == 0 && context.spec.overrides_for(instance.ordinal).next().is_none();
+    let is_typical = instance.destination_host().is_none()
+        && context.spec.overrides_for(instance.ordinal).next().is_none();
     let Some(shortlist) = hosts.shortlist(&context.spec.placement).filter(|_| is_typical) else {
         return Vec::new();
     };
@@ -299,7 +299,7 @@ fn choose_host(
     let is_strict = !context.root.sites.is_empty()
         || !placement.spread.is_empty()
         || !placement.colocate_with.is_empty()
-        || constraints.instance.destination != 0;
+        || constraints.instance.destination_host().is_some();
     let mut closest = constraints.no_host();
     let shortlisted = shortlisted(context, draft, constraints, capacity);
     let mut eligible = Vec::from_iter(shortlisted.iter().map(|id| (*id, &hosts[id])));
@@ -418,5 +418,7 @@ fn start(
 
 /// Whether an earlier pass found no host for a new instance, or made it wait.
 pub(super) fn is_unplaceable(instance: &Instance) -> bool {
-    instance.state() == InstanceState::Pending && instance.host == 0 && !instance.text.is_empty()
+    instance.state() == InstanceState::Pending
+        && instance.assigned_host().is_none()
+        && !instance.text.is_empty()
 }

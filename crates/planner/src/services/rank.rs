@@ -188,7 +188,7 @@ impl<'a> Ranking<'a> {
         Rank {
             priority: Priority {
                 has_rejected: id == instance.host && host.has_failed(instance),
-                is_not_destination: id != instance.destination,
+                is_not_destination: Some(id) != instance.destination_host(),
                 is_wrong_kind: host.is_preemptible() != self.prefers_preemptible,
                 share_before_spread: if self.is_shard {
                     ShareRank::default()

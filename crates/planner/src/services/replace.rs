@@ -126,7 +126,7 @@ fn begin_group_rollout(context: &Context<'_>, draft: &mut Draft<'_>) {
 }
 
 /// Whether `expected` instances of the desired version have been ready for the bake time.
-fn is_baked(context: &Context<'_>, draft: &mut Draft<'_>, expected: usize) -> bool {
+fn is_baked(context: &Context<'_>, draft: &Draft<'_>, expected: usize) -> bool {
     let serving = draft
         .holders()
         .filter(|instance| context.is_current(instance) && instance.is_serving() && !instance.is_reloading());
@@ -201,7 +201,7 @@ fn replacement_order(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
 /// does not hold up those elsewhere.
 fn permitted_first(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
+    draft: &Draft<'_>,
     permits: &mut Permits,
     mut stale: Vec<u64>,
 ) -> Vec<u64> {
@@ -317,7 +317,7 @@ fn is_wave_awaited(context: &Context<'_>, draft: &Draft<'_>) -> bool {
 }
 
 /// Whether the updated instances are known not to exit at their start. Without a probe, they are ready for a moment even then.
-fn has_settled(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
+fn has_settled(context: &Context<'_>, draft: &Draft<'_>) -> bool {
     let spec = context.spec;
     if context.holds.is_rollback || spec.launch.probe.is_some() || spec.roles.is_some() {
         return true;

@@ -137,7 +137,7 @@ impl SiteCounts {
             let host = hosts.get(&instance.host);
             let stays = match host {
                 Some(host) => stays_on(instance, host),
-                None => instance.holds_ordinal() && instance.host == 0,
+                None => instance.holds_ordinal() && instance.assigned_host().is_none(),
             };
             let site = host.map_or_else(
                 || root.site_of_ordinal(instance.ordinal),

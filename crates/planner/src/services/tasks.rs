@@ -113,7 +113,7 @@ impl OpenRun {
     fn interruption(
         &self,
         context: &Context<'_>,
-        draft: &mut Draft<'_>,
+        draft: &Draft<'_>,
         policy: &TaskPolicy,
     ) -> Option<Interruption> {
         let run = &self.run;

@@ -67,7 +67,7 @@ pub(super) fn end_if_interrupted(context: &Context<'_>, draft: &mut Draft<'_>) {
 }
 
 /// Why the upgrade cannot go on.
-fn failure(context: &Context<'_>, draft: &mut Draft<'_>) -> Option<String> {
+fn failure(context: &Context<'_>, draft: &Draft<'_>) -> Option<String> {
     if let Some(task) = &draft.group.task
         && ((task.hook == hook::UPGRADE && task.failures > 0)
             || (task.hook == hook::UPGRADE_CHECK && task.failures >= CHECK_ATTEMPTS))

@@ -60,7 +60,7 @@ pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> boo
 }
 
 /// Whether the target cannot be validated yet, because the group is changing its primary or has only just done so.
-fn awaits_election(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
+fn awaits_election(context: &Context<'_>, draft: &Draft<'_>) -> bool {
     let target = context.input.records.service.version;
     let since_ms = draft.group.replication.since_ms;
     context.spec.hooks.contains_key(hook::VALIDATE)

@@ -47,7 +47,7 @@ fn raising_acks_needs_force_because_it_shrinks_the_quorum() {
 
 #[test]
 fn primary_waits_for_acknowledgements_only_once_a_replica_can_give_them() {
-    for command in ["db", "newer"] {
+    for command in ["first", "second"] {
         let mut world = World::running(&[database(1, 0, &[])]);
         let mut replicated = database(3, 1, &[]);
         replicated.spec.launch.command = vec![command.to_owned()];

@@ -2,6 +2,7 @@
 
 use checker::database::Loss;
 use service_machine::command::Restart;
+use service_machine::workload::hook;
 use service_machine::{Change, InstanceState};
 
 use super::database;
@@ -60,6 +61,25 @@ fn replica_that_crashes_after_its_planned_restart_does_not_count() {
     world.kill(replica, Loss::Tail);
     world.run_for(60_000);
     assert_eq!(world.group().replication.primary, old);
+}
+
+#[test]
+fn asynchronous_primary_is_restarted_only_once_departing_replicas_cannot_succeed_it() {
+    let mut world = World::running(&[database(3, 0, &[hook::MEMBER_LEAVE])]);
+    let [primary, ..] = world.members::<3>();
+    let incarnation = world.instance(primary).incarnation;
+    let names = world.members::<3>().map(|id| (world.name(id), hook::MEMBER_LEAVE));
+    world.programs.hanging.extend(names);
+    world.apply(&[database(1, 0, &[hook::MEMBER_LEAVE])]);
+    world.run_for(1000);
+    world.outdated.insert(primary);
+    world.run_for(3000);
+    world.programs.hanging.clear();
+    world.until(|world| world.instance(primary).incarnation > incarnation);
+    world.outdated.clear();
+    world.settle();
+    let changes = &world.group().replication.changes;
+    assert!(changes.iter().all(|change| change.to == primary), "{changes:#?}");
 }
 
 #[test]

@@ -25,7 +25,7 @@ const FIRST_FOLLOWER_MS: u64 = 5 * 60 * 1000;
 /// has the positions of the trusted, fenced members.
 pub(super) fn decide(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
+    draft: &Draft<'_>,
     roles: &Roles,
     trusted: &BTreeMap<u64, u64>,
 ) -> Result<Option<BTreeMap<u64, u64>>, Reason> {
@@ -127,7 +127,7 @@ pub(super) fn note_unfollowed(context: &Context<'_>, draft: &mut Draft<'_>) {
 }
 
 /// Whether a member has started less than `limit_ms` ago, or is about to.
-fn is_awaited(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, limit_ms: u64) -> bool {
+fn is_awaited(context: &Context<'_>, draft: &Draft<'_>, id: u64, limit_ms: u64) -> bool {
     let Some(instance) = draft.instances.get(&id) else {
         return false;
     };
