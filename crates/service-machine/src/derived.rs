@@ -19,6 +19,16 @@ impl Spec {
         shards.sum()
     }
 
+    /// Whether controllers before [`types::epoch::LARGE_FLEETS_SINCE`] would reject its size.
+    pub(crate) fn exceeds_older_limits(&self) -> bool {
+        let mut components = self.components.iter();
+        let size =
+            |component: &Component| u64::from(component.shards) * u64::from(component.spec.scaling.max);
+        let instances = components.clone().map(size).fold(0, u64::saturating_add);
+        instances > types::limits::OLDER_COMPONENT_INSTANCES.into()
+            || components.any(|component| component.shards > types::limits::OLDER_SHARDS)
+    }
+
     /// The spec of the instances of a component. An empty name selects the service itself.
     pub fn part(&self, component: &str) -> Option<&Spec> {
         match component {

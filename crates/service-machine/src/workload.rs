@@ -90,7 +90,7 @@ pub struct Component {
     /// Unique name: 1 to 32 lower-case letters, digits or dashes, starting with a letter.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Number of shards, at most 4,096.
+    /// Number of shards, at most 32,768.
     #[prost(uint32, tag = "2")]
     pub shards: u32,
     /// Components that start and are updated before this one, and stop after it. Its instances see their

@@ -189,6 +189,9 @@ pub const DATABASE_OPERATIONS_SINCE: ClusterVersion = ClusterVersion(15);
 /// The first version with tasks, options and digests of containers, and claims of host names and listen addresses.
 pub const APPLICATIONS_SINCE: ClusterVersion = ClusterVersion(15);
 
+/// The first version with more than 4,096 hosts or shards, and more than 16,384 instances in a service.
+pub const LARGE_FLEETS_SINCE: ClusterVersion = ClusterVersion(15);
+
 /// The first version with services that a Kubernetes resource manages, allowances of namespaces, and the options of Pods that
 /// need those.
 pub const MANAGED_SERVICES_SINCE: ClusterVersion = ClusterVersion(15);

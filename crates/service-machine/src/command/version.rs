@@ -2,8 +2,8 @@
 
 use types::ClusterVersion;
 use types::epoch::{
-    APPLICATIONS_SINCE, AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, MANAGED_SERVICES_SINCE,
-    ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE,
+    APPLICATIONS_SINCE, AUTH_SINCE, DATABASE_OPERATIONS_SINCE, ENTITIES_SINCE, LARGE_FLEETS_SINCE,
+    MANAGED_SERVICES_SINCE, ROLLOUTS_SINCE, SERVICES_SINCE, SITES_SINCE, VOLUMES_SINCE,
 };
 
 use super::{Change, GroupStep, ServiceCommand, SetPolicies, Step};
@@ -20,6 +20,9 @@ impl ServiceCommand {
         }
         if self.change.as_ref().is_some_and(Change::has_application_fields) {
             return APPLICATIONS_SINCE;
+        }
+        if matches!(&self.change, Some(Change::Apply(apply)) if apply.spec.exceeds_older_limits()) {
+            return LARGE_FLEETS_SINCE;
         }
         let copied = self
             .policies

@@ -2,6 +2,7 @@
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
+use types::epoch::LARGE_FLEETS_SINCE;
 use types::limits;
 
 use super::super::{CommandError, refusal, refusal_with_detail};
@@ -36,10 +37,15 @@ impl Edit<'_, '_> {
             self.delete_host(other.id)?;
         }
         let replaces = other.is_some() && self.context.state.format >= BOUNDED_RANGES_FORMAT;
+        let limit = if self.cluster.version >= LARGE_FLEETS_SINCE.0 {
+            limits::HOSTS
+        } else {
+            limits::OLDER_HOSTS
+        };
         let (id, leaving) = match existing {
             Some(existing) => (existing.id, existing.leaving),
-            None if !replaces && hosts.len() >= limits::HOSTS => {
-                let text = format!("the cluster has {} hosts, the limit", limits::HOSTS);
+            None if !replaces && hosts.len() >= limit => {
+                let text = format!("the cluster has {limit} hosts, the limit");
                 return Err(refusal(RefusalKind::LimitReached, text).into());
             }
             None => {
