@@ -146,7 +146,13 @@ async fn feature_route(State(startup): State<Arc<Startup>>, request: Request) ->
 
 async fn metrics(State(startup): State<Arc<Startup>>) -> impl IntoResponse {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], startup.metrics())
+    // The gauges of a large service take too long for the runtime's thread.
+    let page = match startup.started.get().map(|started| started.core.env().blocking) {
+        Some(blocking) => blocking.run(move || startup.metrics()).await,
+        None => Ok(EMPTY_METRICS.to_owned()),
+    };
+    page.map(|page| ([(header::CONTENT_TYPE, kind)], page))
+        .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn readyz(State(startup): State<Arc<Startup>>) -> impl IntoResponse {

@@ -142,9 +142,10 @@ impl Scheduler {
         // Read this before the map. A host is registered before it connects, so one that is known here but
         // missing from the later map must have been removed.
         let known = services.hosts.known();
-        let hosts = &core.map().hosts;
+        let map = core.map();
+        let hosts = &map.hosts;
         for host in known {
-            if hosts.binary_search_by_key(&host, |entry| entry.id).is_err() {
+            if map.host(host).is_none() {
                 services.hosts.remove(host);
             }
         }

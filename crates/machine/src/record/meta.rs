@@ -391,6 +391,11 @@ impl ClusterMap {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// A host by id.
+    pub fn host(&self, id: u64) -> Option<&Host> {
+        Some(&self.hosts[self.hosts.binary_search_by_key(&id, |host| host.id).ok()?])
+    }
+
     /// The nodes that have not been removed.
     pub fn members(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes

@@ -37,7 +37,7 @@ pub fn describe(
         .filter(|role| !role.role.is_empty());
     let head = head.map(|role| role.position);
     let member = |instance: &&Instance| {
-        let host = map.hosts.iter().find(|host| host.id == instance.host);
+        let host = map.host(instance.host);
         v1::MemberInfo {
             name: instance_name(instance),
             instance: Some(transcode(*instance)),

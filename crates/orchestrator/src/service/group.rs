@@ -33,12 +33,14 @@ impl Groups for Service {
         let request = request.into_inner();
         let space = self.space(&request.namespace, &request.name).await?;
         let records = view::read_records(&self.core, &space).await?;
-        let groups = records
-            .groups
-            .values()
-            .map(|group| topology::describe(&self.core, &self.services.hosts, space.id.0, &records, group));
+        let core = self.core.clone();
+        let hosts = self.services.hosts.clone();
+        let groups = view::convert(&self.core, records.instances.len(), move || {
+            let describe = |group| topology::describe(&core, &hosts, space.id.0, &records, group);
+            Ok(records.groups.values().map(describe).collect())
+        });
         Ok(Response::new(v1::TopologyResponse {
-            groups: groups.collect(),
+            groups: groups.await?,
         }))
     }
 

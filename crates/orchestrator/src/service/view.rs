@@ -2,6 +2,8 @@
 //! same wire format.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -35,6 +37,29 @@ use crate::service_name;
 pub(super) const LIST_CONCURRENCY: usize = 32;
 /// As both key and range end, selects all keys.
 const ALL_KEYS: &[u8] = b"\0";
+
+/// Up to this many records are converted on the runtime's thread, which also serves Raft and the hosts.
+const INLINE_RECORDS: usize = 2048;
+/// How long a watch of a larger service waits before it reads the whole service again, per instance.
+const WATCH_PAUSE: Duration = Duration::from_micros(50);
+
+/// Runs `work`, which visits about this many `records`, on another thread if they are many.
+pub(super) async fn convert<T: Send + 'static>(
+    core: &Core,
+    records: usize,
+    work: impl FnOnce() -> Result<T, ServerError> + Send + 'static,
+) -> Result<T, ServerError> {
+    if records <= INLINE_RECORDS {
+        return work();
+    }
+    core.env()
+        .blocking
+        .run(work)
+        .await
+        .map_err(|error| ServerError::Internal {
+            text: format!("the task that converts a service's records failed: {error}"),
+        })?
+}
 
 /// Returns the key space's revision and the current key-values in a range.
 pub(crate) async fn read(
@@ -152,8 +177,14 @@ pub(crate) fn now_ms(core: &Core, space: &KeySpace) -> u64 {
 /// Reads a service's records at one revision, in the state machine's types, without the load.
 pub(crate) async fn read_records(core: &Core, space: &KeySpace) -> Result<ServiceRecords, ServerError> {
     let all = (Bytes::from_static(ALL_KEYS), Bytes::from_static(ALL_KEYS));
+    let (_, kvs) = read(core, space, all).await?;
+    let space = space.clone();
+    convert(core, kvs.len(), move || decode_records(&space, kvs)).await
+}
+
+fn decode_records(space: &KeySpace, kvs: Vec<KeyValue>) -> Result<ServiceRecords, ServerError> {
     let mut records = ServiceRecords::default();
-    for kv in read(core, space, all).await?.1 {
+    for kv in kvs {
         match kv.key.split(|byte| *byte == b'/').next().unwrap_or_default() {
             SERVICE => records.service = decode(space, kv.value)?,
             b"version" => records.versions.push(decode(space, kv.value)?),
@@ -200,10 +231,31 @@ pub(super) async fn read_view(core: &Core, space: &KeySpace) -> Result<v1::Servi
         (Bytes::from_static(ALL_KEYS), Bytes::from_static(ALL_KEYS)),
     )
     .await?;
-    let mut view = v1::ServiceView {
+    let empty = v1::ServiceView {
         revision,
         ..empty_view(core, space)
     };
+    let owned = space.clone();
+    let mut view = convert(core, kvs.len(), move || decode_view(&owned, empty, kvs)).await?;
+    let service = view.service.as_ref().ok_or_else(|| not_found(space))?;
+    let current = service.version;
+    view.remedy = remedy(space, service);
+    let version = view.versions.iter().find(|version| version.number == current);
+    view.spec = version.and_then(|version| version.spec.clone());
+    if let Some(spec) = view.spec.as_ref().map(transcode) {
+        let map = core.map();
+        view.conflicts = routing::host_name_conflicts(&map, &space.name, &spec);
+        view.conflicts
+            .extend(routing::address_conflicts(&map, &space.name, &spec));
+    }
+    Ok(view)
+}
+
+fn decode_view(
+    space: &KeySpace,
+    mut view: v1::ServiceView,
+    kvs: Vec<KeyValue>,
+) -> Result<v1::ServiceView, ServerError> {
     for kv in kvs {
         let family = kv.key.split(|byte| *byte == b'/').next().unwrap_or_default();
         let value = kv.value;
@@ -217,17 +269,6 @@ pub(super) async fn read_view(core: &Core, space: &KeySpace) -> Result<v1::Servi
             // The other records, such as endpoints, are not part of the view.
             _ => {}
         }
-    }
-    let service = view.service.as_ref().ok_or_else(|| not_found(space))?;
-    let current = service.version;
-    view.remedy = remedy(space, service);
-    let version = view.versions.iter().find(|version| version.number == current);
-    view.spec = version.and_then(|version| version.spec.clone());
-    if let Some(spec) = view.spec.as_ref().map(transcode) {
-        let map = core.map();
-        view.conflicts = routing::host_name_conflicts(&map, &space.name, &spec);
-        view.conflicts
-            .extend(routing::address_conflicts(&map, &space.name, &spec));
     }
     Ok(view)
 }
@@ -286,12 +327,20 @@ pub(super) async fn watch(
     let first = read_view(&core, &space).await?;
     let service = (Bytes::from_static(SERVICE), Bytes::new());
     let changes = changes(&core, hub, &space, service, first.revision);
+    let size = Arc::new(AtomicUsize::new(first.instances.len()));
     let views = changes.then(move |change| {
+        let size = size.clone();
         let core = core.clone();
         let space = space.clone();
         async move {
             change?;
-            read_view(&core, &space).await.map_err(Status::from)
+            let instances = size.load(Ordering::Relaxed);
+            if instances > INLINE_RECORDS {
+                tokio::time::sleep(WATCH_PAUSE * instances as u32).await;
+            }
+            let view = read_view(&core, &space).await?;
+            size.store(view.instances.len(), Ordering::Relaxed);
+            Ok(view)
         }
     });
     let first = futures::stream::once(std::future::ready(Ok(first)));

@@ -106,7 +106,7 @@ impl Service {
         let (namespace, service) = service_name(space);
         let volume = |id: VolumeId, state: &str| {
             let report = self.services.hosts.report(id.host, space.id.0);
-            let host = map.hosts.iter().find(|host| host.id == id.host);
+            let host = map.host(id.host);
             v1::Volume {
                 id: id.to_string(),
                 namespace: namespace.to_owned(),

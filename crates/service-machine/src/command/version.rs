@@ -138,3 +138,29 @@ fn has_rollout_fields(status: Option<&Status>, instances: &[Instance]) -> bool {
                 || instance.stopped_by_ms != 0
         })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Apply;
+    use crate::workload::Component;
+
+    #[test]
+    fn spec_beyond_the_older_limits_needs_the_newer_version() {
+        for (shards, instances, is_large) in [(4096, 4, false), (4096, 5, true), (4097, 1, true)] {
+            let mut component = Component {
+                shards,
+                ..Component::default()
+            };
+            component.spec.scaling.max = instances;
+            let mut apply = Apply::default();
+            apply.spec.components.push(component);
+            let since = ServiceCommand::from(Change::Apply(Box::new(apply))).min_cluster_version();
+            assert_eq!(
+                since >= LARGE_FLEETS_SINCE,
+                is_large,
+                "{shards} shards of {instances}"
+            );
+        }
+    }
+}

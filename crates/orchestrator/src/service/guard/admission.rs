@@ -142,7 +142,7 @@ async fn authorize(call: &auth::Call, core: &Core, space: &KeySpace, id: u64) ->
     };
     let host = || {
         let map = core.map();
-        let host = map.hosts.iter().find(|host| host.id == instance.host);
+        let host = map.host(instance.host);
         host.map(|host| host.name.clone())
     };
     if host().is_none() {

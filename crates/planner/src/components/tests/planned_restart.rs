@@ -68,7 +68,9 @@ fn asynchronous_primary_is_restarted_only_once_departing_replicas_cannot_succeed
     let mut world = World::running(&[database(3, 0, &[hook::MEMBER_LEAVE])]);
     let [primary, ..] = world.members::<3>();
     let incarnation = world.instance(primary).incarnation;
-    let names = world.members::<3>().map(|id| (world.name(id), hook::MEMBER_LEAVE));
+    let names = world
+        .members::<3>()
+        .map(|id| (world.name(id), hook::MEMBER_LEAVE));
     world.programs.hanging.extend(names);
     world.apply(&[database(1, 0, &[hook::MEMBER_LEAVE])]);
     world.run_for(1000);

@@ -1,7 +1,7 @@
 //! Tests of the placement of many shards on many hosts, whose instances become ready immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use machine::command::Body;
 use machine::outcome::CommandResult;
@@ -14,6 +14,7 @@ use types::{NamespaceId, Slot};
 
 use super::sites::{labelled, ranged, share};
 use crate::components::{ComponentInput, ComponentPlanner};
+use crate::services::{HostSource, HostView, ReportChanges, Roster};
 use crate::services::{ObservedHost, ObservedInstance, ProcessStatus, ServiceLimits};
 use crate::testing::Partition;
 
@@ -38,6 +39,16 @@ fn commit(state: &mut Partition, change: Change) -> ServiceRecords {
 
 /// Places `shards` shards of `size` instances, spread by site and zone. Each site has `hosts` hosts in two zones.
 fn place(sites: Vec<SiteShare>, hosts: u64, shards: u32, size: u32) -> Vec<Instance> {
+    place_on_hosts(sites, hosts, shards, size).0.instances
+}
+
+/// Like [`place`], and also returns the hosts with their reports.
+fn place_on_hosts(
+    sites: Vec<SiteShare>,
+    hosts: u64,
+    shards: u32,
+    size: u32,
+) -> (ServiceRecords, BTreeMap<u64, ObservedHost>) {
     let in_site = |site: &SiteShare| {
         let zones = ["a", "b"].into_iter().cycle().take(hosts as usize);
         zones
@@ -84,7 +95,7 @@ fn place(sites: Vec<SiteShare>, hosts: u64, shards: u32, size: u32) -> Vec<Insta
                 .filter(move |instance| instance.state() == state)
         };
         if in_state(InstanceState::Ready).count() == (shards * size) as usize {
-            return records.instances;
+            return (records, hosts);
         }
         for instance in in_state(InstanceState::Provisioning) {
             let report = ObservedInstance {
@@ -146,6 +157,52 @@ fn maximum_of_a_site_holds_over_all_shards_and_against_their_spread() {
         .map(|instance| (instance.shard, &instance.site, &instance.zone))
         .collect();
     assert_eq!(zones.len(), 20);
+}
+
+/// Notes which hosts a pass looks at.
+#[derive(Default)]
+struct Witness(Mutex<BTreeSet<u64>>);
+
+impl HostSource for Witness {
+    fn complete(&self, id: u64, _: &mut ObservedHost) {
+        self.0.lock().unwrap().insert(id);
+    }
+
+    fn retaining(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn has_newer_reports(&self) -> bool {
+        false
+    }
+}
+
+#[test]
+fn a_report_makes_a_pass_look_only_at_the_hosts_of_its_group() {
+    // It is too large for the comparison with a recomputation, which looks at all hosts.
+    let (records, hosts) = place_on_hosts(vec![share("a", 1)], 300, 700, 3);
+    let roster = Arc::new(Roster::from(hosts));
+    let mut planner = ComponentPlanner::default();
+    let mut observed = |reported: ReportChanges| {
+        let witness = Arc::new(Witness::default());
+        let input = ComponentInput {
+            records: &records,
+            hosts: HostView::new(roster.clone(), Some(witness.clone())),
+            reported,
+            now_ms: NOW_MS,
+            wall_ms: NOW_MS,
+        };
+        planner.plan(input, &ServiceLimits::default());
+        witness.0.lock().unwrap().clone()
+    };
+    assert!((0..10).any(|_| observed(ReportChanges::default()).is_empty()));
+    let mut reported = ReportChanges::default();
+    reported.instances.insert(records.instances[0].id);
+    let group = records
+        .instances
+        .iter()
+        .filter(|other| other.shard == records.instances[0].shard);
+    assert_eq!(observed(reported), group.map(|member| member.host).collect());
 }
 
 #[test]

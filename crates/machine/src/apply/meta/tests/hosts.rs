@@ -65,6 +65,33 @@ fn host_is_identified_by_uid_and_has_a_unique_name() {
 }
 
 #[test]
+fn limit_on_hosts_rises_with_the_cluster_version() {
+    use crate::record::key::{self, Kind};
+    use types::limits::{HOSTS, OLDER_HOSTS};
+
+    for (version, limit) in [(14, OLDER_HOSTS), (15, HOSTS)] {
+        let mut replica = cluster_of(version);
+        for id in 100..99 + limit as u64 {
+            let stored = Host {
+                id,
+                uid: id,
+                name: id.to_string(),
+                ..Host::default()
+            };
+            replica.view.put(
+                key::number(Space::PARTITION, Kind::Host, id),
+                crate::record::encode(&stored),
+            );
+        }
+        assert!(change(&mut replica, host("last", 1, false)).is_ok());
+        assert_eq!(
+            change(&mut replica, host("surplus", 2, false)),
+            Err(RefusalKind::LimitReached)
+        );
+    }
+}
+
+#[test]
 fn namespace_must_outlive_its_services() {
     let mut replica = cluster_of(types::epoch::CLUSTER_VERSION.0);
     let put = |name: &str| {
