@@ -1,5 +1,6 @@
 //! A minimal etcd client: gRPC framing on one HTTP/2 connection, without retries or failover. It shares its
 //! cores with the system under test, so any client overhead would mask the differences between systems.
+//! [`Connection::with_tonic`] adds that overhead, for the figures that users will see.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -20,8 +21,11 @@ use prost::Message;
 use prost::bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
+use tonic::client::Grpc;
 use tonic::codegen::http::uri::{Authority, PathAndQuery, Scheme};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri, header};
+use tonic::transport::{Channel, Endpoint};
+use tonic_prost::ProstCodec;
 
 use crate::events::{self, Events};
 use crate::socket::Socket;
@@ -40,6 +44,8 @@ pub struct Connection {
     scheme: Scheme,
     authority: Authority,
     namespace: Option<HeaderValue>,
+    /// If set, it carries the unary calls.
+    tonic: Option<Grpc<Channel>>,
 }
 
 impl Connection {
@@ -80,6 +86,18 @@ impl Connection {
             scheme,
             authority: endpoint.parse().context("parse the endpoint")?,
             namespace: None,
+            tonic: None,
+        })
+    }
+
+    /// Makes unary calls as tonic's generated clients do, with its default settings, on a connection of their own.
+    pub async fn with_tonic(self) -> anyhow::Result<Connection> {
+        let channel = Endpoint::from_shared(format!("http://{}", self.authority))?
+            .connect()
+            .await;
+        Ok(Connection {
+            tonic: Some(Grpc::new(channel.context("connect with tonic")?)),
+            ..self
         })
     }
 
@@ -98,7 +116,7 @@ impl Connection {
             value,
             ..PbPutRequest::default()
         };
-        self.unary("/etcdserverpb.KV/Put", &request).await
+        self.unary("/etcdserverpb.KV/Put", request).await
     }
 
     /// Writes several keys in one transaction.
@@ -114,7 +132,7 @@ impl Connection {
             success: kvs.into_iter().map(put).collect(),
             ..PbTxnRequest::default()
         };
-        self.unary("/etcdserverpb.KV/Txn", &request).await
+        self.unary("/etcdserverpb.KV/Txn", request).await
     }
 
     /// Writes a key if its `mod_revision` equals `revision`, where 0 means that the key does not exist.
@@ -138,7 +156,7 @@ impl Connection {
             }],
             failure: Vec::new(),
         };
-        let response: PbTxnResponse = self.unary("/etcdserverpb.KV/Txn", &request).await?;
+        let response: PbTxnResponse = self.unary("/etcdserverpb.KV/Txn", request).await?;
         let revision = response.header.map_or(0, |header| header.revision);
         Ok((response.succeeded, revision))
     }
@@ -150,7 +168,7 @@ impl Connection {
             range_end,
             ..PbRangeRequest::default()
         };
-        self.unary("/etcdserverpb.KV/Range", &request).await
+        self.unary("/etcdserverpb.KV/Range", request).await
     }
 
     /// Compacts the history before `revision` and waits until it is physically removed.
@@ -159,13 +177,13 @@ impl Connection {
             revision,
             physical: true,
         };
-        self.unary("/etcdserverpb.KV/Compact", &request).await
+        self.unary("/etcdserverpb.KV/Compact", request).await
     }
 
     /// Grants a lease.
     pub async fn grant(&mut self, id: i64, ttl: i64) -> Result<PbLeaseGrantResponse, Status> {
         let request = PbLeaseGrantRequest { ttl, id };
-        self.unary("/etcdserverpb.Lease/LeaseGrant", &request).await
+        self.unary("/etcdserverpb.Lease/LeaseGrant", request).await
     }
 
     /// Opens a keep-alive stream and renews lease `id`. The stream can then renew any lease.
@@ -188,7 +206,7 @@ impl Connection {
             serializable,
             ..PbRangeRequest::default()
         };
-        self.unary("/etcdserverpb.KV/Range", &request).await
+        self.unary("/etcdserverpb.KV/Range", request).await
     }
 
     /// Watches `[key, end)` on a new stream, and consumes the response that confirms the watch.
@@ -219,11 +237,26 @@ impl Connection {
         ResponseStream::open(response).await
     }
 
-    async fn unary<R>(&mut self, path: &'static str, message: &impl Message) -> Result<R, Status>
+    async fn unary<R>(&mut self, path: &'static str, message: impl Message + 'static) -> Result<R, Status>
     where
-        R: Message + Default,
+        R: Message + Default + 'static,
     {
-        let (response, _) = self.send(path, message, true).await?;
+        if let Some(client) = &mut self.tonic {
+            client
+                .ready()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            let mut request = tonic::Request::new(message);
+            if let Some(namespace) = &self.namespace {
+                request
+                    .metadata_mut()
+                    .as_mut()
+                    .insert(holdfast_client::metadata::NAMESPACE, namespace.clone());
+            }
+            let response = client.unary(request, PathAndQuery::from_static(path), ProstCodec::default());
+            return Ok(response.await?.into_inner());
+        }
+        let (response, _) = self.send(path, &message, true).await?;
         let mut responses = ResponseStream::open(response).await?;
         let response = responses
             .next()

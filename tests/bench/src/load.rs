@@ -80,6 +80,8 @@ pub struct Load {
     pub timing: Timing,
     /// The clients' certificate, if the system uses TLS.
     pub tls: Option<Tls>,
+    /// See [`Connection::with_tonic`].
+    pub uses_tonic: bool,
 }
 
 /// When clients send their requests. In an open loop, latency counts from the scheduled time, which avoids
@@ -106,6 +108,7 @@ impl Load {
             value_bytes: VALUE_BYTES,
             timing: Timing::Closed,
             tls: None,
+            uses_tonic: false,
         }
     }
 
@@ -291,7 +294,11 @@ pub async fn run_during<T>(
     load: &Load,
     work: impl Future<Output = T>,
 ) -> anyhow::Result<(T, LoadResult)> {
-    let connections = connect_with(endpoints, CONNECTIONS.min(load.clients), load.tls.as_ref()).await?;
+    let mut connections = connect_with(endpoints, CONNECTIONS.min(load.clients), load.tls.as_ref()).await?;
+    if load.uses_tonic {
+        connections =
+            futures::future::try_join_all(connections.into_iter().map(Connection::with_tonic)).await?;
+    }
     let local = LocalSet::new();
     let watches = watch(endpoints, load.watchers).await?;
     let recorder = Recorder::new()?;

@@ -1,7 +1,7 @@
 //! Benchmarks of Holdfast against etcd. Both run as real processes on this machine and are measured through
 //! their client ports. Results are printed and stored as JSON, from which `page` fills in the manual's tables.
 //!
-//! A missed target is reported but is not an error. The exit status is non-zero only if a measurement fails.
+//! The exit status is non-zero only if a measurement fails.
 #![allow(
     clippy::disallowed_methods,
     reason = "a load generator measures real time and real processes"
@@ -10,6 +10,7 @@
 mod bucket;
 mod ceiling;
 mod disk;
+mod distant_bucket;
 mod events;
 mod kv;
 mod load;
@@ -22,6 +23,7 @@ mod report;
 mod scrape;
 mod socket;
 mod system;
+mod targets;
 mod tls;
 
 /// A fast allocator keeps the load generator's own CPU use from masking that of the systems under test.
@@ -101,10 +103,10 @@ pub struct Options {
     /// Puts per second in `amplification`.
     #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
-    /// Number of shards of the large service in `shards`, `fleet` and `console`.
+    /// Number of shards of the large service in `scale`, `fleet` and `console`.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// In `fleet` and `console`, the seconds that an instance needs to become ready.
+    /// In `scale`, `fleet` and `console`, the seconds that an instance needs to become ready.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     start_seconds: u32,
     /// Number of active entities whose memory `entities` measures. Rust calls a tenth of them, and Python a hundredth.
@@ -131,6 +133,12 @@ pub struct Options {
     /// In `throughput`, run only the loads with this number of clients; repeatable.
     #[arg(long)]
     clients: Vec<usize>,
+    /// In `throughput`, the number of keys.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1000..))]
+    load_keys: u64,
+    /// In `throughput`, use the minimal client of the other parts instead of tonic.
+    #[arg(long)]
+    minimal_client: bool,
     /// Profile Holdfast's nodes with `perf record` and write the profiles here. This distorts the results.
     #[arg(long, value_name = "DIR")]
     profile: Option<PathBuf>,
@@ -195,8 +203,8 @@ enum Part {
     Stateful,
     /// Failovers beside other users, online changes, PgBouncer, a major upgrade and a long archive; needs root.
     Databases,
-    /// Failover in a service of --shards shards, compared with one shard.
-    Shards,
+    /// The cost of events in the service of `fleet`, and in one that is ten times as large.
+    Scale,
     /// Planning, rollout and admission in a service of --shards shards over ten sites.
     Fleet,
     /// Calls, memory use and failover of entities, compared with a service on etcd, Ray and Temporal.
@@ -311,7 +319,7 @@ impl Part {
             Part::Balancer => measure::services::balancer::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Databases => measure::stateful::run_databases(options).await,
-            Part::Shards => measure::services::shards::run(options).await,
+            Part::Scale => measure::services::scale::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
             Part::Entities => measure::entities::run(options).await,
             Part::Console => measure::console::run(options).await,

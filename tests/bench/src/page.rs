@@ -1,8 +1,7 @@
 //! Keeps the figures on the manual's page equal to the stored results.
 //!
 //! All results are stored in a JSON file beside the page. The page's author writes the text and chooses the rows, by
-//! their labels. This module rewrites the other cells of those rows, and the list of runs at the end of the page. It
-//! also adds each row that misses its target, so that the choice cannot hide one.
+//! their labels. This module rewrites the other cells of those rows, and the list of runs at the end of the page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -12,7 +11,9 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::report::{Columns, Row, Run, Section};
+use crate::targets;
 
+const TARGETS_PAGE: &str = "performance.md";
 const RUNS_HEADING: &str = "## Runs";
 
 /// The latest results of one part.
@@ -39,11 +40,32 @@ pub fn store(page: &Path, result: PartResult) -> anyhow::Result<()> {
     std::fs::write(&path, json).with_context(|| format!("write {}", path.display()))
 }
 
-/// Fills in the page from the stored results.
+/// Fills in the page from the stored results, and then the page of targets beside it.
 pub fn update(page: &Path) -> anyhow::Result<()> {
+    let results = load(page)?;
+    let shown = rewrite(page, |text| fill_in(text, &results))?;
+    let row = |measure: &str| shown_row(&shown, &results, measure);
+    rewrite(&page.with_file_name(TARGETS_PAGE), |text| {
+        targets::judge(text, row)
+    })
+    .map(drop)
+}
+
+fn rewrite(page: &Path, change: impl FnOnce(&str) -> anyhow::Result<String>) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(page).with_context(|| format!("read {}", page.display()))?;
-    let text = fill_in(&text, &load(page)?).with_context(|| format!("update {}", page.display()))?;
-    std::fs::write(page, text).with_context(|| format!("write {}", page.display()))
+    let text = change(&text).with_context(|| format!("update {}", page.display()))?;
+    std::fs::write(page, &text).with_context(|| format!("write {}", page.display()))?;
+    Ok(text)
+}
+
+/// Finds a result that has a target. The page must show it, so that the choice of rows cannot hide a miss.
+fn shown_row<'a>(page: &str, results: &'a [PartResult], measure: &str) -> anyhow::Result<&'a Row> {
+    let is_shown = page.lines().any(|line| label(line) == Some(measure));
+    ensure!(
+        is_shown,
+        "`{measure}` has a target, but the page of results lacks it"
+    );
+    Ok(find(results, measure)?.1)
 }
 
 fn load(page: &Path) -> anyhow::Result<Vec<PartResult>> {
@@ -57,7 +79,6 @@ fn load(page: &Path) -> anyhow::Result<Vec<PartResult>> {
 
 fn fill_in(page: &str, results: &[PartResult]) -> anyhow::Result<String> {
     let text: Vec<&str> = page.lines().take_while(|line| *line != RUNS_HEADING).collect();
-    let listed: BTreeSet<&str> = text.iter().filter_map(|line| label(line)).collect();
     let mut lines = Vec::new();
     let mut table = None;
     let mut parts_shown = BTreeSet::new();
@@ -73,11 +94,7 @@ fn fill_in(page: &str, results: &[PartResult]) -> anyhow::Result<String> {
         };
         let (result, row) = find(results, measure)?;
         lines.push(row.markdown(columns));
-        if parts_shown.insert(&result.part) {
-            let misses = result.section.rows.iter().filter(|row| row.misses_target());
-            let unlisted = misses.filter(|row| !listed.contains(row.measure.as_str()));
-            lines.extend(unlisted.map(|row| row.markdown(columns)));
-        }
+        parts_shown.insert(&result.part);
     }
     for result in results {
         let part = &result.part;
@@ -130,9 +147,9 @@ fn runs(results: &[PartResult]) -> Vec<String> {
 mod tests {
     //! Tests of how a page is filled in.
     use super::*;
-    use crate::report::{Target, row};
+    use crate::report::row;
 
-    const TABLE: &str = "| | Holdfast | Target |\n|---|---:|---|\n";
+    const TABLE: &str = "| | Holdfast |\n|---|---:|\n";
 
     fn result(part: &str, version: &str, rows: Vec<Row>) -> PartResult {
         PartResult {
@@ -156,22 +173,22 @@ mod tests {
     fn the_manual_shows_the_stored_results() {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/benchmarks.md");
         let text = std::fs::read_to_string(&page).unwrap();
-        let filled = fill_in(&text, &load(&page).unwrap()).unwrap();
+        let results = load(&page).unwrap();
+        let filled = fill_in(&text, &results).unwrap();
         assert_eq!(text, filled, "run `bench --stored --out docs/benchmarks.md`");
+        let targets = std::fs::read_to_string(page.with_file_name(TARGETS_PAGE)).unwrap();
+        let judged = targets::judge(&targets, |measure| shown_row(&text, &results, measure));
+        assert_eq!(targets, judged.unwrap());
     }
 
     #[test]
-    fn updates_the_chosen_rows_and_adds_missed_targets() {
-        let rows = vec![
-            row("chosen", "s", 1.0, Target::None),
-            row("met", "s", 2.0, Target::AtMost(2.0)),
-            row("missed", "s", 3.0, Target::AtMost(2.0)),
-        ];
+    fn updates_the_chosen_rows() {
+        let rows = vec![row("chosen", "s", 1.0), row("other", "s", 3.0)];
         let results = [result("a", "v1", rows)];
         let other_table = "| Key | Value |\n|---|---|\n| chosen | 7 |";
         let page = format!("{TABLE}| chosen | 9 s |\n\n{other_table}\n\n## Runs\n\n- Old.\n");
         let filled = fill_in(&page, &results).unwrap();
-        let rows = "| chosen | 1 s |  |\n| missed | 3 s | ≤2 **missed** |";
+        let rows = "| chosen | 1 s |";
         let runs = "## Runs\n\n- All parts: v1, etcd; 2 cores.";
         assert_eq!(filled, format!("{TABLE}{rows}\n\n{other_table}\n\n{runs}\n"));
         assert_eq!(fill_in(&filled, &results).unwrap(), filled);
@@ -189,7 +206,7 @@ mod tests {
 
     #[test]
     fn refuses_unknown_and_ambiguous_labels_and_omitted_parts() {
-        let rows = |labels: [&str; 2]| labels.map(|label| row(label, "", 1.0, Target::None)).to_vec();
+        let rows = |labels: [&str; 2]| labels.map(|label| row(label, "", 1.0)).to_vec();
         let results = [
             result("a", "v1", rows(["first", "both"])),
             result("b", "v1", rows(["second", "both"])),

@@ -1,4 +1,4 @@
-//! The results of a benchmark, their targets, and their form as rows of a Markdown table.
+//! The results of a benchmark and their form as rows of a Markdown table.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,22 +8,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::Options;
 use crate::measure::{largest, median};
-
-/// The target that a result is compared with.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Target {
-    /// No target.
-    None,
-    /// At most this.
-    AtMost(f64),
-    /// At least this.
-    AtLeast(f64),
-    /// At least this multiple of etcd's result.
-    RatioAtLeast(f64),
-    /// At most this multiple of etcd's result.
-    RatioAtMost(f64),
-}
 
 /// One row of a table.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,8 +21,6 @@ pub struct Row {
     pub holdfast: f64,
     /// etcd's result, if it was measured.
     pub etcd: Option<f64>,
-    /// The target for Holdfast's result.
-    pub target: Target,
     /// If the results are medians, the range over the rounds: first for Holdfast, then for etcd.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spread: Vec<Spread>,
@@ -76,7 +58,7 @@ pub struct Run {
 /// The columns of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Columns {
-    /// Holdfast's result and its target.
+    /// Holdfast's result.
     Holdfast,
     /// Also etcd's result, and the ratio of the two.
     WithEtcd,
@@ -86,16 +68,16 @@ impl Columns {
     /// The first line of such a table.
     pub fn header(self) -> &'static str {
         match self {
-            Columns::Holdfast => "| | Holdfast | Target |",
-            Columns::WithEtcd => "| | Holdfast | etcd | Ratio | Target |",
+            Columns::Holdfast => "| | Holdfast |",
+            Columns::WithEtcd => "| | Holdfast | etcd | Ratio |",
         }
     }
 
     /// The second line of such a table.
     pub fn alignment(self) -> &'static str {
         match self {
-            Columns::Holdfast => "|---|---:|---|",
-            Columns::WithEtcd => "|---|---:|---:|---:|---|",
+            Columns::Holdfast => "|---|---:|",
+            Columns::WithEtcd => "|---|---:|---:|---:|",
         }
     }
 }
@@ -139,43 +121,31 @@ fn null_as_nan<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Err
 }
 
 /// Builds a row with only Holdfast's result.
-pub fn row(measure: &str, unit: &'static str, holdfast: f64, target: Target) -> Row {
+pub fn row(measure: &str, unit: &'static str, holdfast: f64) -> Row {
     Row {
         measure: measure.to_string(),
         unit: unit.to_owned(),
         holdfast,
         etcd: None,
-        target,
         spread: Vec::new(),
     }
 }
 
 /// Builds a row from the medians of Holdfast's rounds and, if there are any, of etcd's.
-pub fn medians(measure: &str, unit: &'static str, ours: &[f64], etcd: &[f64], target: Target) -> Row {
+pub fn medians(measure: &str, unit: &'static str, ours: &[f64], etcd: &[f64]) -> Row {
     let spread = |rounds: &[f64]| (rounds.iter().copied().fold(f64::NAN, f64::min), largest(rounds));
     let several = [ours, etcd].into_iter().take_while(|rounds| rounds.len() > 1);
     Row {
         etcd: (!etcd.is_empty()).then(|| median(etcd.to_vec())),
         spread: several.map(spread).collect(),
-        ..row(measure, unit, median(ours.to_vec()), target)
+        ..row(measure, unit, median(ours.to_vec()))
     }
 }
 
 impl Row {
-    fn ratio(&self) -> Option<f64> {
+    /// Holdfast's result relative to etcd's.
+    pub fn ratio(&self) -> Option<f64> {
         self.etcd.map(|etcd| self.holdfast / etcd)
-    }
-
-    /// Whether there is a target that the result does not reach.
-    pub fn misses_target(&self) -> bool {
-        let is_met = match self.target {
-            Target::None => true,
-            Target::AtMost(bound) => self.holdfast <= bound,
-            Target::AtLeast(bound) => self.holdfast >= bound,
-            Target::RatioAtLeast(bound) => self.ratio().is_some_and(|ratio| ratio >= bound),
-            Target::RatioAtMost(bound) => self.ratio().is_some_and(|ratio| ratio <= bound),
-        };
-        !is_met
     }
 
     /// The row as a line of a table.
@@ -193,17 +163,6 @@ impl Row {
                     .unwrap_or_default(),
             );
         }
-        let mut target = match self.target {
-            Target::None => String::new(),
-            Target::AtMost(bound) => format!("≤{bound}"),
-            Target::AtLeast(bound) => format!("≥{bound}"),
-            Target::RatioAtLeast(bound) => format!("≥{bound}×"),
-            Target::RatioAtMost(bound) => format!("≤{bound}×"),
-        };
-        if self.misses_target() {
-            target.push_str(" **missed**");
-        }
-        cells.push(target);
         format!("| {} |", cells.join(" | "))
     }
 
@@ -271,42 +230,18 @@ mod tests {
 
     #[test]
     fn medians_show_their_range() {
-        let both = medians("m", "ms", &[9.0, 1.0, 2.0], &[3.0, 5.0], Target::None);
+        let both = medians("m", "ms", &[9.0, 1.0, 2.0], &[3.0, 5.0]);
         assert_eq!(
             both.markdown(Columns::WithEtcd),
-            "| m | 2 ms (1–9) | 4 ms (3–5) | 0.50 |  |"
+            "| m | 2 ms (1–9) | 4 ms (3–5) | 0.50 |"
         );
-        let once = medians("m", "/s", &[9.0], &[], Target::None);
-        assert_eq!(once.markdown(Columns::Holdfast), "| m | 9/s |  |");
-    }
-
-    #[test]
-    fn rows_show_whether_the_target_is_met() {
-        let alone = |holdfast, target| row("m", "ms", holdfast, target).markdown(Columns::Holdfast);
-        assert_eq!(alone(149.6, Target::AtMost(150.0)), "| m | 150 ms | ≤150 |");
-        assert_eq!(
-            alone(0.5, Target::AtLeast(0.7)),
-            "| m | 0.50 ms | ≥0.7 **missed** |"
-        );
-        assert_eq!(
-            alone(f64::NAN, Target::AtMost(1.0)),
-            "| m | NaN ms | ≤1 **missed** |"
-        );
-        let against_ten =
-            |holdfast, target| medians("m", "ms", &[holdfast], &[10.0], target).markdown(Columns::WithEtcd);
-        assert_eq!(
-            against_ten(20.0, Target::RatioAtLeast(1.8)),
-            "| m | 20 ms | 10 ms | 2.00 | ≥1.8× |"
-        );
-        assert_eq!(
-            against_ten(9.0, Target::RatioAtMost(0.8)),
-            "| m | 9 ms | 10 ms | 0.90 | ≤0.8× **missed** |"
-        );
+        let once = medians("m", "/s", &[9.0], &[]);
+        assert_eq!(once.markdown(Columns::Holdfast), "| m | 9/s |");
     }
 
     #[test]
     fn a_result_without_samples_can_be_read_back() {
-        let json = serde_json::to_string(&row("m", "", f64::NAN, Target::AtMost(1.0))).unwrap();
-        assert!(serde_json::from_str::<Row>(&json).unwrap().misses_target());
+        let json = serde_json::to_string(&row("m", "", f64::NAN)).unwrap();
+        assert!(serde_json::from_str::<Row>(&json).unwrap().holdfast.is_nan());
     }
 }

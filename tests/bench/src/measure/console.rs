@@ -10,7 +10,7 @@ use super::services::fleet::Fleet;
 use super::snapshots::{client_of, unschedule};
 use super::{Keys, SETUP_TIMEOUT, create_namespaces, largest, write_keys};
 use crate::load::VALUE_BYTES;
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 use crate::system::{Kind, NODES, System};
 use crate::{Options, progress, scrape};
 
@@ -21,7 +21,6 @@ const KEYS: Keys = Keys {
     every: 1,
     value_bytes: VALUE_BYTES,
 };
-const TARGET: Target = Target::AtMost(1000.0);
 /// Texts with which a page reports that it is incomplete.
 const FAILURES: [&str; 2] = ["Cannot load", "has lost quorum"];
 
@@ -41,7 +40,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let mut results = Results::default();
     many_partitions(options, &mut results).await?;
     many_instances(options, &mut results).await?;
-    let slowest = row("slowest load of any page", "ms", results.slowest_ms, TARGET);
+    let slowest = row("slowest load of any page", "ms", results.slowest_ms);
     let note = format!(
         "The time from connecting until the last byte of a page's HTML, without a browser's rendering. Each page is \
          loaded from each of the {NODES} controllers in every round, without a warm-up. The first cluster has \
@@ -175,13 +174,9 @@ impl Results {
             progress(format!("  {label}: {times_ms:.0?} ms, {bytes} bytes"));
             let label = format!("{cluster}, {label}");
             self.slowest_ms = self.slowest_ms.max(largest(&times_ms));
-            self.times.push(medians(&label, "ms", &times_ms, &[], TARGET));
-            self.sizes.push(row(
-                &format!("{label}, size"),
-                "KB",
-                bytes as f64 / 1e3,
-                Target::None,
-            ));
+            self.times.push(medians(&label, "ms", &times_ms, &[]));
+            self.sizes
+                .push(row(&format!("{label}, size"), "KB", bytes as f64 / 1e3));
         }
         Ok(())
     }

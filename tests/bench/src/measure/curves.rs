@@ -4,7 +4,7 @@
 use super::snapshots::namespace_per_partition;
 use super::{Keys, Namespace, median, restart, write_keys};
 use crate::load::{self, Load, Operation, VALUE_BYTES};
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::{Options, profile, progress};
 
@@ -61,7 +61,7 @@ impl Curve {
             for (at, rates) in points {
                 let [ours, etcd] = &rates[operation];
                 let measure = format!("{name}, {at} {}", self.x_label);
-                rows.push(medians(&measure, "/s", ours, etcd, Target::None));
+                rows.push(medians(&measure, "/s", ours, etcd));
             }
         }
         Section {
@@ -103,16 +103,13 @@ pub async fn value_curve(options: &Options) -> anyhow::Result<Section> {
         ));
     }
     system.stop().await?;
-    let mut section = curve.section(&points);
-    // The rows of the puts come first.
-    section.rows[points.len() - 1].target = Target::RatioAtLeast(1.5);
-    Ok(section)
+    Ok(curve.section(&points))
 }
 
 /// A row with the median rate of an operation at point `at`, as a fraction of its rate at the first point.
-fn relative(measure: &str, points: &[(f64, Rates)], operation: usize, at: usize, target: f64) -> Row {
+fn relative(measure: &str, points: &[(f64, Rates)], operation: usize, at: usize) -> Row {
     let rate = |point: usize| median(points[point].1[operation][0].clone());
-    row(measure, "", rate(at) / rate(0), Target::AtLeast(target))
+    row(measure, "", rate(at) / rate(0))
 }
 
 /// Writes `keys` keys, divided among the namespaces, and measures a load over all of them.
@@ -178,20 +175,10 @@ pub async fn partition_curve(options: &Options) -> anyhow::Result<Section> {
         points.push((f64::from(partitions), measure_setup(options, &setup).await?));
     }
     let mut section = curve.section(&points);
-    let without_target = |row: Row| Row {
-        target: Target::None,
-        ..row
-    };
     section.rows.extend([
-        without_target(relative("put, 16 partitions relative to one", &points, 0, 2, 0.0)),
-        without_target(relative(
-            "put, 256 partitions relative to one",
-            &points,
-            0,
-            4,
-            0.0,
-        )),
-        relative("get, 256 partitions relative to one", &points, 1, 4, 0.7),
+        relative("put, 16 partitions relative to one", &points, 0, 2),
+        relative("put, 256 partitions relative to one", &points, 0, 4),
+        relative("get, 256 partitions relative to one", &points, 1, 4),
     ]);
     Ok(section)
 }
@@ -226,17 +213,13 @@ pub async fn key_curve(options: &Options) -> anyhow::Result<Section> {
         let rates = measure_spread(options, &system, etcd.as_ref(), &namespaces, keys).await?;
         drop(etcd);
         points.push((keys as f64, rates));
-        let [linearizable, _] = restart::measure(options, &system, &namespaces, &name, Target::None).await?;
+        let [linearizable, _] = restart::measure(options, &system, &namespaces, &name).await?;
         restarts.push(linearizable);
         system.stop().await?;
     }
     let mut section = curve.section(&points);
     let measure = "put, most keys relative to fewest";
-    section.rows.push(relative(measure, &points, 0, 3, 0.45));
-    let against_etcd = format!("put, {} keys", options.keys);
-    for row in section.rows.iter_mut().filter(|row| row.measure == against_etcd) {
-        row.target = Target::RatioAtLeast(1.3);
-    }
+    section.rows.push(relative(measure, &points, 0, 3));
     section.rows.extend(restarts);
     Ok(section)
 }

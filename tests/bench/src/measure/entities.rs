@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use self::application::{Application, Member};
 use super::{each, median};
 use crate::load::{WARM_UP, histogram};
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
 
@@ -120,8 +120,8 @@ async fn against_etcd(
     let p99 = |rounds: &[Round]| each(rounds, |round| round.p99_ms);
     #[rustfmt::skip]
     let rows = vec![
-        medians("durable calls while responses expire", "/s", &rates(&durable), &rates(&stateless), Target::RatioAtLeast(2.56)),
-        medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless), Target::None),
+        medians("durable calls while responses expire", "/s", &rates(&durable), &rates(&stateless)),
+        medians("their p99 latency", "ms", &p99(&durable), &p99(&stateless)),
     ];
     Ok(rows)
 }
@@ -147,9 +147,9 @@ pub async fn against_release(options: &Options, released: &Path) -> anyhow::Resu
     let [ours, theirs] = rates;
     #[rustfmt::skip]
     let rows = vec![
-        medians("durable calls, this build", "/s", &ours, &[], Target::None),
-        medians("durable calls, the release", "/s", &theirs, &[], Target::None),
-        row("durable calls, relative to the release", "x", median(ours) / median(theirs), Target::AtLeast(1.0)),
+        medians("durable calls, this build", "/s", &ours, &[]),
+        medians("durable calls, the release", "/s", &theirs, &[]),
+        row("durable calls, relative to the release", "x", median(ours) / median(theirs)),
     ];
     Ok(rows)
 }
@@ -182,16 +182,15 @@ async fn rust(options: &Options) -> anyhow::Result<(Vec<Row>, Application, Membe
 
     let rates = |rounds: &[Round]| each(rounds, |round| round.rate);
     let relative = |rounds: &[Round]| median(rates(rounds)) / median(rates(&durable));
-    use Target::{AtLeast, AtMost, None};
     #[rustfmt::skip]
     let rows = vec![
-        medians("durable calls, Rust", "/s", &rates(&durable), &[], AtLeast(10_000.0)),
-        medians("read-only calls, linearizable", "/s", &rates(&read), &[], None),
-        row("linearizable reads, relative to durable calls", "x", relative(&read), None),
-        medians("read-only calls from memory", "/s", &rates(&stale), &[], None),
-        row("reads from memory, relative to durable calls", "x", relative(&stale), AtLeast(3.0)),
-        row("memory per active entity, beyond its state", "B", overhead, AtMost(500.0)),
-        row("CPU use of that member when idle", "% of a core", idle_percent, AtMost(1.0)),
+        medians("durable calls, Rust", "/s", &rates(&durable), &[]),
+        medians("read-only calls, linearizable", "/s", &rates(&read), &[]),
+        row("linearizable reads, relative to durable calls", "x", relative(&read)),
+        medians("read-only calls from memory", "/s", &rates(&stale), &[]),
+        row("reads from memory, relative to durable calls", "x", relative(&stale)),
+        row("memory per active entity, beyond its state", "B", overhead),
+        row("CPU use of that member when idle", "% of a core", idle_percent),
     ];
     Ok((rows, application, member))
 }

@@ -17,7 +17,7 @@ use crate::disk::{DiskMonitor, DiskStall};
 use crate::kv::Connection;
 use crate::load::{VALUE_BYTES, connect};
 use crate::process::{self, Signal};
-use crate::report::{Row, Section, Target, row};
+use crate::report::{Row, Section, row};
 use crate::system::{DEFAULT_CLUSTER, System};
 use crate::{Options, disk, profile, progress};
 
@@ -298,8 +298,7 @@ fn disk_rows(event: Event, gaps: &Gaps) -> [Row; 2] {
         Event::Stopped => "graceful stop",
         Event::TwoKilled => "two of five killed",
     };
-    let max_row =
-        |label: &str, ms: &[f64]| row(&format!("{event}, {label}"), "ms", largest(ms), Target::None);
+    let max_row = |label: &str, ms: &[f64]| row(&format!("{event}, {label}"), "ms", largest(ms));
     [
         max_row(
             "led partitions, max, excluding disk stalls",
@@ -316,51 +315,26 @@ fn rows_of(event: Event, gaps: &Gaps) -> Vec<Row> {
     let baseline = largest(&gaps.baseline_ms);
     match event {
         Event::Killed => vec![
-            row("kill -9, led partitions, p50", "ms", p50, Target::AtMost(50.0)),
-            row("kill -9, led partitions, max", "ms", max, Target::AtMost(150.0)),
-            row("kill -9, other partitions, max", "ms", others, Target::None),
-            row("kill -9, failed requests", "", gaps.failed as f64, Target::None),
+            row("kill -9, led partitions, p50", "ms", p50),
+            row("kill -9, led partitions, max", "ms", max),
+            row("kill -9, other partitions, max", "ms", others),
+            row("kill -9, failed requests", "", gaps.failed as f64),
         ],
         Event::TwoKilled => vec![
-            row("two of five killed, led partitions, p50", "ms", p50, Target::None),
-            row(
-                "two of five killed, all partitions, max",
-                "ms",
-                max.max(others),
-                Target::AtMost(1000.0),
-            ),
-            row(
-                "two of five killed, failed requests",
-                "",
-                gaps.failed as f64,
-                Target::None,
-            ),
+            row("two of five killed, led partitions, p50", "ms", p50),
+            row("two of five killed, all partitions, max", "ms", max.max(others)),
+            row("two of five killed, failed requests", "", gaps.failed as f64),
         ],
         Event::CutOff => vec![
-            row("SIGSTOP, led partitions, p50", "ms", p50, Target::None),
-            row("SIGSTOP, led partitions, max", "ms", max, Target::AtMost(2500.0)),
-            row("SIGSTOP, other partitions, max", "ms", others, Target::None),
+            row("SIGSTOP, led partitions, p50", "ms", p50),
+            row("SIGSTOP, led partitions, max", "ms", max),
+            row("SIGSTOP, other partitions, max", "ms", others),
         ],
         Event::Stopped => vec![
-            row(
-                "graceful stop, led partitions, max",
-                "ms",
-                max,
-                Target::AtMost(100.0),
-            ),
-            row("graceful stop, other partitions, max", "ms", others, Target::None),
-            row(
-                "2 s before the stop, all partitions, max",
-                "ms",
-                baseline,
-                Target::None,
-            ),
-            row(
-                "graceful stop, failed requests",
-                "",
-                gaps.failed as f64,
-                Target::AtMost(0.0),
-            ),
+            row("graceful stop, led partitions, max", "ms", max),
+            row("graceful stop, other partitions, max", "ms", others),
+            row("2 s before the stop, all partitions, max", "ms", baseline),
+            row("graceful stop, failed requests", "", gaps.failed as f64),
         ],
     }
 }

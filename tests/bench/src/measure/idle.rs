@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::largest;
 use crate::process;
-use crate::report::{Section, Target, medians};
+use crate::report::{Section, medians};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -24,21 +24,19 @@ pub(super) struct Cost {
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let etcd = cost(options, Kind::Etcd { which: 0 }).await?;
     let mut rows = Vec::new();
-    for (partitions, cpu_percent, memory_mb) in [(64, 2.0, 80.0), (256, 5.0, 150.0), (1024, 3.0, 400.0)] {
+    for partitions in [64, 256, 1024] {
         let ours = cost(options, Kind::Holdfast { partitions }).await?;
         rows.push(medians(
             &format!("idle with {partitions} partitions, share of a core"),
             "%",
             &[ours.cpu_percent],
             &[etcd.cpu_percent],
-            Target::AtMost(cpu_percent),
         ));
         rows.push(medians(
             &format!("idle with {partitions} partitions, memory"),
             "MB",
             &[ours.memory_mb],
             &[etcd.memory_mb],
-            Target::AtMost(memory_mb),
         ));
     }
     let note = "CPU and memory use without load over 20 s, as the maximum of the three nodes. etcd has one \

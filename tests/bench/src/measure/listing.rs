@@ -22,7 +22,7 @@ use types::limits::DEFAULT_PARTITIONS;
 
 use super::{SETUP_TIMEOUT, median};
 use crate::kv::Connection;
-use crate::report::{Section, Target, medians};
+use crate::report::{Section, medians};
 use crate::socket::Socket;
 use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::tls::{self, Authority};
@@ -97,26 +97,14 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             warm_etcd.clone_from(etcd);
         }
         let measure = format!("listing {name}");
-        rows.push(medians(
-            &measure,
-            "ms",
-            &rounds[0],
-            etcd,
-            Target::RatioAtMost(0.5),
-        ));
+        rows.push(medians(&measure, "ms", &rounds[0], etcd));
     }
     let mut cold = Vec::new();
     for _ in 0..options.rounds {
         cold.push(subjects[0].cold_cpu_ms(options).await?);
     }
     let measure = "listing after a restart";
-    rows.push(medians(
-        measure,
-        "ms",
-        &cold,
-        &warm_etcd,
-        Target::RatioAtMost(1.0),
-    ));
+    rows.push(medians(measure, "ms", &cold, &warm_etcd));
     Ok(Section {
         title: "Paged listings by Kubernetes".to_owned(),
         note: format!(

@@ -13,15 +13,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::kv::Connection;
 use crate::load::{self, CONNECTIONS, KEYS, Load, Operation, VALUE_BYTES, connect, key, value};
-use crate::report::{Section, Target, row};
+use crate::report::{Section, row};
 use crate::scrape::metric;
 use crate::system::{DEFAULT_CLUSTER, NODES, System};
 use crate::{Options, progress};
 
 /// Number of closed-loop clients that measure the peak.
 const CLIENTS: usize = 256;
-/// The offered loads as multiples of the peak, with the targets for their goodput.
-const OVERLOADS: [(f64, Target); 2] = [(1.5, Target::AtLeast(0.8)), (3.0, Target::None)];
+/// The offered loads as multiples of the peak.
+const OVERLOADS: [f64; 2] = [1.5, 3.0];
 const LENGTH: Duration = Duration::from_secs(10);
 /// Request timeout. Later responses do not count as goodput.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,8 +53,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         )
         .await?;
         let before = changes(&system).await?;
-        let mut rows = vec![row("peak", "/s", peak.rate, Target::None)];
-        for (factor, target) in OVERLOADS {
+        let mut rows = vec![row("peak", "/s", peak.rate)];
+        for factor in OVERLOADS {
             let counts = offer(&system.endpoints, factor * peak.rate).await?;
             let share = |count: u64| count as f64 / LENGTH.as_secs_f64() / peak.rate;
             progress(format!(
@@ -64,15 +64,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
                 share(counts.timed_out)
             ));
             let measure = format!("goodput at {factor} times the peak");
-            rows.push(row(&measure, "", share(counts.succeeded), target));
+            rows.push(row(&measure, "", share(counts.succeeded)));
         }
         let moved = changes(&system).await? - before;
-        rows.push(row(
-            "leadership changes under overload",
-            "",
-            moved,
-            Target::AtMost(0.0),
-        ));
+        rows.push(row("leadership changes under overload", "", moved));
         system.stop().await?;
         anyhow::Ok(rows)
     };

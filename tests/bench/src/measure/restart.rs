@@ -10,7 +10,7 @@ use super::{Keys, Namespace, create_namespaces, write_keys};
 use crate::kv::Connection;
 use crate::load::{VALUE_BYTES, key};
 use crate::process::{self, LaunchCommand, Signal};
-use crate::report::{Row, Section, Target, medians};
+use crate::report::{Row, Section, medians};
 use crate::system::{Kind, System};
 use crate::{Options, profile, progress};
 
@@ -37,16 +37,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             value_bytes: VALUE_BYTES,
         };
         write_keys(&system, &namespaces, keys).await?;
-        rows.extend(
-            measure(
-                options,
-                &system,
-                &namespaces,
-                &format!("{partitions} partitions"),
-                Target::AtMost(3.0),
-            )
-            .await?,
-        );
+        rows.extend(measure(options, &system, &namespaces, &format!("{partitions} partitions")).await?);
         system.stop().await?;
     }
     let note = format!(
@@ -68,7 +59,6 @@ pub(super) async fn measure(
     system: &System,
     namespaces: &[Namespace],
     label: &str,
-    target: Target,
 ) -> anyhow::Result<[Row; 2]> {
     let mut serializable_s = Vec::new();
     let mut linearizable_s = Vec::new();
@@ -105,7 +95,7 @@ pub(super) async fn measure(
         ("", linearizable_s),
         (", until serializable reads", serializable_s),
     ]
-    .map(|(how, seconds)| medians(&format!("restart with {label}{how}"), "s", &seconds, &[], target)))
+    .map(|(how, seconds)| medians(&format!("restart with {label}{how}"), "s", &seconds, &[])))
 }
 
 async fn wait_all(

@@ -9,7 +9,7 @@ use types::limits::DEFAULT_PARTITIONS;
 use super::snapshots::{client_of, unschedule};
 use super::{create_namespaces, median, partitions};
 use crate::load::{self, Load, Operation};
-use crate::report::{Section, Target, medians, row};
+use crate::report::{Section, medians, row};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
 
@@ -116,22 +116,15 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             "/s",
             rates,
             &[],
-            Target::None,
         ));
         rows.push(row(
             &format!("partitions of {nodes} controllers"),
             "",
             count as f64,
-            Target::None,
         ));
     }
     let [three, six] = rates.map(median);
-    rows.push(row(
-        "put, six controllers relative to three",
-        "",
-        six / three,
-        Target::None,
-    ));
+    rows.push(row("put, six controllers relative to three", "", six / three));
     Ok(Section {
         title: "More controllers".to_owned(),
         note: format!(

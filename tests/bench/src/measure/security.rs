@@ -7,10 +7,10 @@ use holdfast_client::{Client, Credentials};
 use holdfast_tls::Tls;
 use tonic::Code;
 
-use super::{each, median};
+use super::each;
 use crate::kv::Connection;
 use crate::load::{self, Load, Operation};
-use crate::report::{Row, Section, Target, medians};
+use crate::report::{Row, Section, medians};
 use crate::system::{Kind, NODES, Setup, System};
 use crate::tls::{ADMIN, Authority};
 use crate::{Options, profile, progress};
@@ -21,8 +21,6 @@ const LOADS: [(&str, Operation, usize); 4] = [
     ("get", Operation::Get, 64),
     ("get", Operation::Get, 256),
 ];
-/// Target fraction of the plaintext rate.
-const RATE_TARGET: f64 = 0.85;
 /// Number of partitions, as in `make run`.
 const PARTITIONS: u32 = 16;
 /// The etcd user of the clients, and its role.
@@ -84,7 +82,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
                is identified by its certificate's common name, and whose role covers one key range. Holdfast \
                also has `auth.required`. Gets are linearizable, and the load generator shares the CPUs. The \
                four clusters of three nodes stay up and are measured in alternating rounds; figures are medians \
-               of the rounds. The target for the ratio to secure etcd is the plaintext ratio of the same run. \
+               of the rounds. \
                The etcd column shows the first version listed. Command: `make bench ONLY=security`."
             .to_owned(),
         rows,
@@ -192,39 +190,18 @@ fn compare(name: &str, [ours, ours_secure, etcd, etcd_secure]: &[Vec<Run>; 4]) -
             .map(|(secure, plaintext)| secure.rate / plaintext.rate)
             .collect()
     };
-    let lead = (median(rates(ours)) / median(rates(etcd)) * 100.0).round() / 100.0;
-    let row = |label: &str, unit, ours: Vec<f64>, etcd: Vec<f64>, target| {
-        medians(&format!("{name}, {label}"), unit, &ours, &etcd, target)
+    let row = |label: &str, unit, ours: Vec<f64>, etcd: Vec<f64>| {
+        medians(&format!("{name}, {label}"), unit, &ours, &etcd)
     };
     let our_share = kept(ours_secure, ours);
     let etcd_share = kept(etcd_secure, etcd);
-    let keeps_lead = Target::RatioAtLeast(lead);
-    let keeps_rate = Target::AtLeast(RATE_TARGET);
     let our_cpu = cpu(ours_secure);
     let etcd_cpu = cpu(etcd_secure);
     [
-        row("plaintext", "/s", rates(ours), rates(etcd), Target::None),
-        row("secure", "/s", rates(ours_secure), rates(etcd_secure), keeps_lead),
-        row(
-            "secure relative to plaintext",
-            "",
-            our_share,
-            etcd_share,
-            keeps_rate,
-        ),
-        row(
-            "node CPU per request, plaintext",
-            "us",
-            cpu(ours),
-            cpu(etcd),
-            Target::None,
-        ),
-        row(
-            "node CPU per request, secure",
-            "us",
-            our_cpu,
-            etcd_cpu,
-            Target::None,
-        ),
+        row("plaintext", "/s", rates(ours), rates(etcd)),
+        row("secure", "/s", rates(ours_secure), rates(etcd_secure)),
+        row("secure relative to plaintext", "", our_share, etcd_share),
+        row("node CPU per request, plaintext", "us", cpu(ours), cpu(etcd)),
+        row("node CPU per request, secure", "us", our_cpu, etcd_cpu),
     ]
 }

@@ -7,7 +7,8 @@ pub mod balancer;
 pub mod endpoints;
 pub mod fleet;
 mod hosts;
-pub mod shards;
+pub mod scale;
+mod shards;
 
 use std::ops::Range;
 use std::path::Path;
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 use self::hosts::Hosts;
 use super::{SETUP_TIMEOUT, SETUP_WAIT, idle, largest, median};
 use crate::process::{self, Signal};
-use crate::report::{Row, Section, Target, row};
+use crate::report::{Row, Section, row};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -95,14 +96,12 @@ async fn measure_reconciliation(options: &Options) -> anyhow::Result<Vec<Row>> {
             "from the first `apply` to all instances ready",
             "s",
             median(created_s),
-            Target::None,
         ),
-        row("all services reconciled", "s", median(healthy_s), Target::None),
+        row("all services reconciled", "s", median(healthy_s)),
         row(
             "all services reconciled after a controller kill",
             "s",
             largest(&killed_s),
-            Target::AtMost(2.0),
         ),
     ])
 }
@@ -118,8 +117,8 @@ async fn measure_idle_hosts(options: &Options) -> anyhow::Result<Vec<Row>> {
     system.stop().await?;
     let label = |label: &str| format!("{MANY_HOSTS} idle hosts, {label}");
     Ok(vec![
-        row(&label("CPU"), "% of a core", cost.cpu_percent, Target::None),
-        row(&label("memory"), "MB", cost.memory_mb, Target::None),
+        row(&label("CPU"), "% of a core", cost.cpu_percent),
+        row(&label("memory"), "MB", cost.memory_mb),
     ])
 }
 
@@ -214,13 +213,8 @@ async fn measure_startup(options: &Options) -> anyhow::Result<Vec<Row>> {
     drop(agents);
     system.stop().await?;
     Ok(vec![
-        row(
-            "from `apply` to the first of 100 ready",
-            "s",
-            first_s,
-            Target::None,
-        ),
-        row("from `apply` to the last of 100 ready", "s", all_s, Target::None),
+        row("from `apply` to the first of 100 ready", "s", first_s),
+        row("from `apply` to the last of 100 ready", "s", all_s),
     ])
 }
 

@@ -25,7 +25,7 @@ use crate::kv::Connection;
 use crate::load::{self, Load, LoadResult, Operation};
 use crate::process::MachineTime;
 use crate::progress;
-use crate::report::{self, Row, Target, medians};
+use crate::report::{self, Row, medians};
 use crate::system::{Setup, System};
 
 /// Timeout of admin requests, and of the first snapshot that `holdfast dev` schedules.
@@ -49,8 +49,8 @@ struct SnapshotResult {
     reused_bytes: u64,
 }
 
-fn row(measure: impl AsRef<str>, unit: &'static str, holdfast: f64, target: Target) -> Row {
-    report::row(measure.as_ref(), unit, holdfast, target)
+fn row(measure: impl AsRef<str>, unit: &'static str, holdfast: f64) -> Row {
+    report::row(measure.as_ref(), unit, holdfast)
 }
 
 /// Returns half of the put rate that the cluster can sustain, including flushes and compactions.
@@ -173,33 +173,17 @@ impl ClientImpact {
     }
 
     fn rows(rounds: &[ClientImpact], work: &str, rate: f64) -> Vec<Row> {
-        let impact_row = |measure: &str, unit, pick: fn(&ClientImpact) -> f64, target| {
-            medians(
-                &format!("{work}, {measure}"),
-                unit,
-                &each(rounds, pick),
-                &[],
-                target,
-            )
+        let impact_row = |measure: &str, unit, pick: fn(&ClientImpact) -> f64| {
+            medians(&format!("{work}, {measure}"), unit, &each(rounds, pick), &[])
         };
         let relative_p99 = |impact: &ClientImpact| impact.during.p99_ms / impact.baseline.p99_ms;
         vec![
-            row(format!("{work}, put rate"), "/s", rate, Target::None),
-            impact_row("time under load", "s", |impact| impact.seconds, Target::None),
-            impact_row("put p99", "ms", |impact| impact.during.p99_ms, Target::None),
-            impact_row(
-                "baseline p99",
-                "ms",
-                |impact| impact.baseline.p99_ms,
-                Target::None,
-            ),
-            impact_row("relative p99", "x", relative_p99, Target::AtMost(1.5)),
-            impact_row(
-                "CPU steal time",
-                "%",
-                |impact| impact.stolen_percent,
-                Target::None,
-            ),
+            row(format!("{work}, put rate"), "/s", rate),
+            impact_row("time under load", "s", |impact| impact.seconds),
+            impact_row("put p99", "ms", |impact| impact.during.p99_ms),
+            impact_row("baseline p99", "ms", |impact| impact.baseline.p99_ms),
+            impact_row("relative p99", "x", relative_p99),
+            impact_row("CPU steal time", "%", |impact| impact.stolen_percent),
         ]
     }
 }

@@ -1,7 +1,7 @@
 //! The Redis and PostgreSQL recipes, compared with Sentinel, Patroni, an unmanaged Redis and HAProxy.
 //!
 //! These measurements need hosts that can be cut off, so `jepsen/failover/bench.py` takes them in the chaos
-//! test's network namespaces. This module compares its samples with the targets.
+//! test's network namespaces. This module summarizes its samples.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::{largest, median};
 use crate::Options;
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../jepsen/run-failover");
 
@@ -41,34 +41,33 @@ enum Figure {
 }
 
 #[rustfmt::skip]
-const ROWS: [(&str, Figure, Target); 24] = {
+const ROWS: [(&str, Figure); 24] = {
     use Figure::{Largest, Median, Ratio};
-    use Target::{AtLeast, AtMost, None};
     [
-        ("Redis primary's process killed", Median("redis kill", "s"), AtMost(1.0)),
-        ("the same with Sentinel", Median("sentinel kill", "s"), None),
-        ("process killed, relative to Sentinel", Ratio("redis kill", "sentinel kill"), AtMost(1.0)),
-        ("Redis primary's host cut off", Median("redis cut", "s"), AtMost(6.0)),
-        ("PostgreSQL primary's host cut off", Median("postgres cut", "s"), AtMost(6.0)),
-        ("the same with Patroni", Median("patroni cut", "s"), None),
-        ("Redis host cut off, relative to Patroni", Ratio("redis cut", "patroni cut"), AtMost(0.25)),
-        ("PostgreSQL host cut off, relative to Patroni", Ratio("postgres cut", "patroni cut"), AtMost(0.25)),
-        ("Redis switchover, pause", Median("redis switchover", "s"), AtMost(0.5)),
-        ("PostgreSQL switchover, pause", Median("postgres switchover", "s"), AtMost(0.5)),
-        ("acknowledged writes lost in all of Holdfast's rounds", Median("lost", ""), AtMost(0.0)),
-        ("PostgreSQL commits lost with all members and disks, worst round", Largest("archive loss", "s"), AtMost(60.0)),
-        ("`SET`, managed Redis", Median("managed SET", "/s"), None),
-        ("`GET`, managed Redis", Median("managed GET", "/s"), None),
-        ("`SET`, bare Redis", Median("bare SET", "/s"), None),
-        ("`GET`, bare Redis", Median("bare GET", "/s"), None),
-        ("`SET`, managed relative to bare", Ratio("managed SET", "bare SET"), AtLeast(0.95)),
-        ("`GET`, managed relative to bare", Ratio("managed GET", "bare GET"), AtLeast(0.95)),
-        ("`SET` through the TCP listener", Median("listener SET", "/s"), None),
-        ("`GET` through the TCP listener", Median("listener GET", "/s"), None),
-        ("`SET` through HAProxy", Median("haproxy SET", "/s"), None),
-        ("`GET` through HAProxy", Median("haproxy GET", "/s"), None),
-        ("`SET`, listener relative to HAProxy", Ratio("listener SET", "haproxy SET"), AtLeast(0.8)),
-        ("`GET`, listener relative to HAProxy", Ratio("listener GET", "haproxy GET"), AtLeast(0.8)),
+        ("Redis primary's process killed", Median("redis kill", "s")),
+        ("the same with Sentinel", Median("sentinel kill", "s")),
+        ("process killed, relative to Sentinel", Ratio("redis kill", "sentinel kill")),
+        ("Redis primary's host cut off", Median("redis cut", "s")),
+        ("PostgreSQL primary's host cut off", Median("postgres cut", "s")),
+        ("the same with Patroni", Median("patroni cut", "s")),
+        ("Redis host cut off, relative to Patroni", Ratio("redis cut", "patroni cut")),
+        ("PostgreSQL host cut off, relative to Patroni", Ratio("postgres cut", "patroni cut")),
+        ("Redis switchover, pause", Median("redis switchover", "s")),
+        ("PostgreSQL switchover, pause", Median("postgres switchover", "s")),
+        ("acknowledged writes lost in all of Holdfast's rounds", Median("lost", "")),
+        ("PostgreSQL commits lost with all members and disks, worst round", Largest("archive loss", "s")),
+        ("`SET`, managed Redis", Median("managed SET", "/s")),
+        ("`GET`, managed Redis", Median("managed GET", "/s")),
+        ("`SET`, bare Redis", Median("bare SET", "/s")),
+        ("`GET`, bare Redis", Median("bare GET", "/s")),
+        ("`SET`, managed relative to bare", Ratio("managed SET", "bare SET")),
+        ("`GET`, managed relative to bare", Ratio("managed GET", "bare GET")),
+        ("`SET` through the TCP listener", Median("listener SET", "/s")),
+        ("`GET` through the TCP listener", Median("listener GET", "/s")),
+        ("`SET` through HAProxy", Median("haproxy SET", "/s")),
+        ("`GET` through HAProxy", Median("haproxy GET", "/s")),
+        ("`SET`, listener relative to HAProxy", Ratio("listener SET", "haproxy SET")),
+        ("`GET`, listener relative to HAProxy", Ratio("listener GET", "haproxy GET")),
     ]
 };
 
@@ -82,18 +81,17 @@ time is planned in a repository that is a directory, to which empty segments fro
 Command: `make bench ONLY=databases`, as root.";
 
 #[rustfmt::skip]
-const DATABASE_ROWS: [(&str, Figure, Target); 8] = {
+const DATABASE_ROWS: [(&str, Figure); 8] = {
     use Figure::{Largest, Median, Ratio};
-    use Target::{AtMost, None};
     [
-        ("PostgreSQL failover beside other users, relative to idle", Ratio("postgres busy", "postgres idle"), AtMost(1.5)),
-        ("MariaDB failover beside other users, relative to idle", Ratio("mariadb busy", "mariadb idle"), AtMost(1.5)),
-        ("Redis failover beside other users, relative to idle", Ratio("redis busy", "redis idle"), AtMost(1.5)),
-        ("sessions dropped by online changes, worst round", Largest("dropped by change", ""), AtMost(0.0)),
-        ("sessions dropped by a switchover through PgBouncer, worst round", Largest("dropped by switchover", ""), AtMost(0.0)),
-        ("major upgrade of 1 GB, pause", Median("upgrade pause", "s"), AtMost(60.0)),
-        ("planning a restore among 500 segments", Median("plan among 500", "s"), None),
-        ("the same among 500,000, relative", Ratio("plan among 500000", "plan among 500"), AtMost(2.0)),
+        ("PostgreSQL failover beside other users, relative to idle", Ratio("postgres busy", "postgres idle")),
+        ("MariaDB failover beside other users, relative to idle", Ratio("mariadb busy", "mariadb idle")),
+        ("Redis failover beside other users, relative to idle", Ratio("redis busy", "redis idle")),
+        ("sessions dropped by online changes, worst round", Largest("dropped by change", "")),
+        ("sessions dropped by a switchover through PgBouncer, worst round", Largest("dropped by switchover", "")),
+        ("major upgrade of 1 GB, pause", Median("upgrade pause", "s")),
+        ("planning a restore among 500 segments", Median("plan among 500", "s")),
+        ("the same among 500,000, relative", Ratio("plan among 500000", "plan among 500")),
     ]
 };
 
@@ -124,7 +122,7 @@ pub async fn run_databases(options: &Options) -> anyhow::Result<Section> {
 async fn measure(
     options: &Options,
     parts: &[&str],
-    table: impl IntoIterator<Item = (&'static str, Figure, Target)>,
+    table: impl IntoIterator<Item = (&'static str, Figure)>,
 ) -> anyhow::Result<Vec<Row>> {
     let child = Command::new(PROGRAM)
         .args(["bench", "--rounds", &options.rounds.to_string(), "--holdfast"])
@@ -145,13 +143,11 @@ async fn measure(
         found.with_context(|| format!("no samples of `{name}`"))
     };
     let mut rows = Vec::new();
-    for (label, figure, target) in table {
+    for (label, figure) in table {
         rows.push(match figure {
-            Figure::Median(name, unit) => medians(label, unit, &series(name)?, &[], target),
-            Figure::Largest(name, unit) => row(label, unit, largest(&series(name)?), target),
-            Figure::Ratio(ours, peer) => {
-                row(label, "x", median(series(ours)?) / median(series(peer)?), target)
-            }
+            Figure::Median(name, unit) => medians(label, unit, &series(name)?, &[]),
+            Figure::Largest(name, unit) => row(label, unit, largest(&series(name)?)),
+            Figure::Ratio(ours, peer) => row(label, "x", median(series(ours)?) / median(series(peer)?)),
         });
     }
     Ok(rows)

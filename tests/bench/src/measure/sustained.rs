@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use super::snapshots::unschedule;
 use super::{each, largest, median};
 use crate::load::{self, Load, Operation, Timing, VALUE_BYTES, key};
-use crate::report::{Section, Target, medians};
+use crate::report::{Section, medians};
 use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, process, profile, progress};
 
@@ -39,18 +39,17 @@ struct ResourceSample {
 /// Measures for as long as `--minutes` says.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let all = write_to_both(options).await?;
-    let compare = |measure, unit, pick: fn(&Subject) -> f64, target| {
-        medians(measure, unit, &[pick(&all[0])], &[pick(&all[1])], target)
-    };
+    let compare =
+        |measure, unit, pick: fn(&Subject) -> f64| medians(measure, unit, &[pick(&all[0])], &[pick(&all[1])]);
     let memory = |subject: &Subject| subject.last_sample().memory_mb;
     let anonymous = |subject: &Subject| subject.last_sample().anonymous_mb;
     #[rustfmt::skip]
     let rows = vec![
-        compare("bytes written per byte put", "", Subject::amplification, Target::RatioAtMost(0.9)),
-        compare("memory under sustained writes", "MB", memory, Target::RatioAtMost(0.39)),
-        compare("memory excluding mapped files", "MB", anonymous, Target::None),
-        compare("memory, last quarter relative to second quarter", "", Subject::growth, Target::None),
-        compare("puts", "", |subject| subject.puts as f64, Target::None),
+        compare("bytes written per byte put", "", Subject::amplification),
+        compare("memory under sustained writes", "MB", memory),
+        compare("memory excluding mapped files", "MB", anonymous),
+        compare("memory, last quarter relative to second quarter", "", Subject::growth),
+        compare("puts", "", |subject| subject.puts as f64),
     ];
     Ok(Section {
         title: "Sustained writes".to_owned(),

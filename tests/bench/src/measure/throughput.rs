@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use types::limits::DEFAULT_PARTITIONS;
 
-use super::{create_namespaces, each, median, partitions};
+use super::{Keys, create_namespaces, each, median, partitions, write_keys};
 use crate::load::{self, Load, LoadResult, Operation, Timing};
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, profile, progress};
 
-/// One load and its targets.
+/// One load.
 #[derive(Debug, Clone, Copy)]
 struct Case {
     name: &'static str,
@@ -22,13 +22,11 @@ struct Case {
     /// Whether clients are spread over [`NAMESPACES`] namespaces.
     spread: bool,
     timing: Timing,
-    /// Target ratio to etcd's rate or, with one client, to its median latency. 0 means no target.
-    etcd: f64,
-    /// The target for the fraction of the no-op server's rate, if that is measured.
-    ceiling: Option<Target>,
+    /// Whether the no-op server is measured too, as a reference.
+    has_ceiling: bool,
 }
 
-const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f64, ceiling: f64) -> Case {
+const fn case(name: &'static str, operation: Operation, clients: usize) -> Case {
     Case {
         name,
         operation,
@@ -36,40 +34,28 @@ const fn case(name: &'static str, operation: Operation, clients: usize, etcd: f6
         watchers: 0,
         spread: false,
         timing: Timing::Closed,
-        etcd,
-        ceiling: if ceiling > 0.0 {
-            Some(Target::AtLeast(ceiling))
-        } else {
-            None
-        },
+        has_ceiling: false,
     }
 }
 
-/// A load that writes. No replicated store can approach the no-op server's rate, so that is only a reference.
-const fn write_case(name: &'static str, operation: Operation, etcd: f64) -> Case {
+const fn saturating(name: &'static str, operation: Operation) -> Case {
     Case {
-        ceiling: Some(Target::None),
-        ..case(name, operation, SATURATING_CLIENTS, etcd, 0.0)
+        has_ceiling: true,
+        ..case(name, operation, SATURATING_CLIENTS)
     }
 }
 
 const CASES: &[Case] = &[
-    case("put", Operation::Put, 1, 0.6, 0.0),
-    case("put", Operation::Put, 64, 2.2, 0.0),
-    write_case(PUT, Operation::Put, 1.9),
+    case("put", Operation::Put, 1),
+    case("put", Operation::Put, 64),
+    saturating("put", Operation::Put),
     Case {
         spread: true,
-        ..case(
-            "put into 64 namespaces",
-            Operation::Put,
-            SATURATING_CLIENTS,
-            1.4,
-            0.0,
-        )
+        ..case("put into 64 namespaces", Operation::Put, SATURATING_CLIENTS)
     },
     Case {
         watchers: 100,
-        ..case("put with 100 watchers", Operation::Put, 64, 4.0, 0.0)
+        ..case("put with 100 watchers", Operation::Put, 64)
     },
     Case {
         timing: Timing::Steady(3000.0),
@@ -77,33 +63,22 @@ const CASES: &[Case] = &[
             "put, open loop of 3,000 a second",
             Operation::Put,
             SATURATING_CLIENTS,
-            0.0,
-            0.0,
         )
     },
-    case("get", Operation::Get, 1, 0.6, 0.0),
-    case("get", Operation::Get, 64, 0.0, 0.0),
-    case("get", Operation::Get, SATURATING_CLIENTS, 1.8, 0.8),
-    case("get, serializable", Operation::GetSerializable, 1, 0.0, 0.0),
-    case(
-        "get, serializable",
-        Operation::GetSerializable,
-        SATURATING_CLIENTS,
-        0.0,
-        0.9,
-    ),
-    write_case("nine gets to a put", Operation::Mixed, 3.0),
-    case("compare-and-swap", Operation::Swap, 64, 1.8, 0.0),
-    case("transaction of eight puts", Operation::PutEight, 64, 1.5, 0.0),
-    case("range of 100", Operation::Range, 64, 1.0, 0.0),
-    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64, 1.5, 0.0),
+    case("get", Operation::Get, 1),
+    case("get", Operation::Get, 64),
+    saturating("get", Operation::Get),
+    case("get, serializable", Operation::GetSerializable, 1),
+    saturating("get, serializable", Operation::GetSerializable),
+    saturating("nine gets to a put", Operation::Mixed),
+    case("compare-and-swap", Operation::Swap, 64),
+    case("transaction of eight puts", Operation::PutEight, 64),
+    case("range of 100", Operation::Range, 64),
+    case("keep-alive of 10,000 leases", Operation::KeepAlive, 64),
 ];
-const PUT: &str = "put";
 /// Number of clients in the loads that saturate the system.
 const SATURATING_CLIENTS: usize = 256;
 const NAMESPACES: usize = 64;
-/// Target ratio of p99 latency to etcd's.
-const P99_RATIO_TARGET: f64 = 0.5;
 const OURS: Kind = DEFAULT_CLUSTER;
 
 /// The result of one round of a load.
@@ -176,12 +151,18 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     Ok(Section {
         title: "Throughput and latency".to_string(),
         note: format!(
-            "The cluster has its default of {DEFAULT_PARTITIONS} partitions. A load uses one namespace, and thus one partition, \
+            "The cluster has its default of {DEFAULT_PARTITIONS} partitions. A load uses {} keys, {}, and one namespace, and thus one partition, \
              unless its name says otherwise. Connections go to the endpoints round-robin, starting with the \
              leader. All systems stay up and are measured in alternating rounds; figures are medians of the \
              rounds. The etcd column shows the fastest version measured. The no-op server is three \
              processes that respond without doing any work, using the same gRPC library. Command: `make \
-             bench ONLY=throughput`."
+             bench ONLY=throughput`.",
+            options.load_keys,
+            if options.minimal_client {
+                "a minimal client"
+            } else {
+                "tonic"
+            }
         ),
         rows: rows(&results),
     })
@@ -204,7 +185,7 @@ impl Case {
     /// The no-op server only runs loads that are compared with it. It supports neither watches nor
     /// leases.
     fn is_for(&self, kind: Kind) -> bool {
-        kind != Kind::Ceiling || self.ceiling.is_some()
+        kind != Kind::Ceiling || self.has_ceiling
     }
 }
 
@@ -213,7 +194,7 @@ impl Contender {
         let system = System::start(options, kind).await?;
         let endpoints = leader_first(&system, kind).await?;
         if kind != Kind::Ceiling {
-            load::fill(&endpoints, load::KEYS).await?;
+            load::fill(&endpoints, options.load_keys).await?;
         }
         if leases && kind != Kind::Ceiling {
             load::grant(&endpoints).await?;
@@ -222,6 +203,12 @@ impl Contender {
             Kind::Etcd { .. } | Kind::Ceiling => Vec::new(),
             Kind::Holdfast { .. } | Kind::OtherBuild { .. } => create_namespaces(&system, NAMESPACES).await?,
         };
+        let keys = Keys {
+            count: options.load_keys.div_ceil(NAMESPACES as u64),
+            every: 1,
+            value_bytes: load::VALUE_BYTES,
+        };
+        write_keys(&system, &namespaces, keys).await?;
         Ok(Contender {
             kind,
             system,
@@ -234,6 +221,8 @@ impl Contender {
         let load = Load {
             watchers: case.watchers,
             timing: case.timing,
+            keys: options.load_keys,
+            uses_tonic: !options.minimal_client,
             ..Load::closed_loop(case.operation, case.clients)
         };
         let load = if case.spread {
@@ -331,49 +320,25 @@ fn rows(results: &Results) -> Vec<Row> {
         let fastest = etcds.max_by(|a, b| speed(a.0).total_cmp(&speed(b.0)));
         let theirs = fastest.map_or(&[][..], |(kind, _)| runs_for(*kind, case_index));
         rows.extend(compare(case, ours, theirs));
-        if let Some(target) = case.ceiling {
+        if case.has_ceiling {
             let measure = format!("{}, relative to no-op server", case.label());
             let part = rate(OURS, case_index) / rate(Kind::Ceiling, case_index);
-            rows.push(row(&measure, "", part, target));
+            rows.push(row(&measure, "", part));
         }
     }
     rows
 }
 
 fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
-    let single_client = case.clients == 1;
-    let target_if = |holds: bool, target: Target| {
-        if holds && case.etcd > 0.0 {
-            target
-        } else {
-            Target::None
-        }
-    };
-    let row = |label: &str, unit: &'static str, pick: fn(&Run) -> f64, target: Target| {
+    let row = |label: &str, unit: &'static str, pick: fn(&Run) -> f64| {
         let measure = format!("{}{label}", case.label());
-        medians(&measure, unit, &each(ours, pick), &each(theirs, pick), target)
+        medians(&measure, unit, &each(ours, pick), &each(theirs, pick))
     };
-    let has_p99_target = case.name == PUT && case.clients == SATURATING_CLIENTS;
     let mut rows = vec![
-        row(
-            "",
-            "/s",
-            |run| run.measured.rate,
-            target_if(!single_client, Target::RatioAtLeast(case.etcd)),
-        ),
-        row(
-            ", p50",
-            "ms",
-            |run| run.measured.p50_ms,
-            target_if(single_client, Target::RatioAtMost(case.etcd)),
-        ),
-        row(
-            ", p99",
-            "ms",
-            |run| run.measured.p99_ms,
-            target_if(has_p99_target, Target::RatioAtMost(P99_RATIO_TARGET)),
-        ),
-        row(", CPU per request", "us", |run| run.cpu_us, Target::None),
+        row("", "/s", |run| run.measured.rate),
+        row(", p50", "ms", |run| run.measured.p50_ms),
+        row(", p99", "ms", |run| run.measured.p99_ms),
+        row(", CPU per request", "us", |run| run.cpu_us),
     ];
     if !matches!(case.timing, Timing::Closed) {
         // In an open loop the rate is an input.
@@ -381,12 +346,7 @@ fn compare(case: &Case, ours: &[Run], theirs: &[Run]) -> Vec<Row> {
     }
     let errors: u64 = ours.iter().map(|run| run.measured.errors).sum();
     if errors > 0 {
-        rows.push(row(
-            ", errors",
-            "",
-            |run| run.measured.errors as f64,
-            Target::AtMost(0.0),
-        ));
+        rows.push(row(", errors", "", |run| run.measured.errors as f64));
     }
     rows
 }

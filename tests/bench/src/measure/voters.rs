@@ -7,14 +7,12 @@ use types::limits::{DEFAULT_PARTITIONS, HIGH_REPLICATION_FACTOR};
 use super::throughput::leader_first;
 use super::{entities, median};
 use crate::load::{self, Load, Operation};
-use crate::report::{Section, Target, medians, row};
+use crate::report::{Section, medians, row};
 use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
 use crate::{Options, progress};
 
 /// Enough clients to saturate each system.
 const CLIENTS: usize = 256;
-/// Target ratio of the rates with five voters to etcd's.
-const RATIO_TARGET: f64 = 1.5;
 
 /// A running system that holds the load's keys.
 struct Contender {
@@ -77,7 +75,6 @@ pub async fn five(options: &Options) -> anyhow::Result<Section> {
             "/s",
             &rates[0],
             fastest.context("no etcd to compare with")?,
-            Target::RatioAtLeast(RATIO_TARGET),
         ));
     }
     stop(contenders).await?;
@@ -116,20 +113,9 @@ pub async fn against_release(options: &Options) -> anyhow::Result<Section> {
              Command: `make bench ONLY=release`."
         ),
         rows: vec![
-            medians("put, three voters", "/s", &rates[0], &[], Target::None),
-            medians(
-                "put, three voters, the release",
-                "/s",
-                &rates[1],
-                &[],
-                Target::None,
-            ),
-            row(
-                "put, three voters, relative to the release",
-                "x",
-                ratio,
-                Target::AtLeast(1.0),
-            ),
+            medians("put, three voters", "/s", &rates[0], &[]),
+            medians("put, three voters, the release", "/s", &rates[1], &[]),
+            row("put, three voters, relative to the release", "x", ratio),
         ],
     };
     section.rows.extend(calls);

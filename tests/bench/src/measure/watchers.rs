@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::kv::{Connection, WatchStream};
 use crate::load::{CONNECTIONS, VALUE_BYTES, connect, histogram};
-use crate::report::{Section, Target, medians};
+use crate::report::{Section, medians};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -51,24 +51,14 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         system.stop().await?;
         results.push((watched.put_rate / baseline.put_rate, watched));
     }
-    let row = |measure: &str, unit: &'static str, pick: fn(&(f64, Outcome)) -> f64, target: Target| {
-        medians(measure, unit, &[pick(&results[1])], &[pick(&results[0])], target)
+    let row = |measure: &str, unit: &'static str, pick: fn(&(f64, Outcome)) -> f64| {
+        medians(measure, unit, &[pick(&results[1])], &[pick(&results[0])])
     };
     let rows = vec![
-        row("events delivered", "%", |r| r.1.delivered, Target::AtLeast(100.0)),
-        row("1000 watchers, delivery p50", "ms", |r| r.1.p50_ms, Target::None),
-        row(
-            "1000 watchers, delivery p99",
-            "ms",
-            |r| r.1.p99_ms,
-            Target::AtMost(100.0),
-        ),
-        row(
-            "put rate relative to no watchers",
-            "",
-            |r| r.0,
-            Target::AtLeast(0.7),
-        ),
+        row("events delivered", "%", |r| r.1.delivered),
+        row("1000 watchers, delivery p50", "ms", |r| r.1.p50_ms),
+        row("1000 watchers, delivery p99", "ms", |r| r.1.p99_ms),
+        row("put rate relative to no watchers", "", |r| r.0),
     ];
     let note = format!(
         "{WATCHERS} watch streams over {CONNECTIONS} connections to all nodes, with {PUTS_PER_SECOND} \

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::application::Application;
 use super::{Call, counter, servers};
 use crate::process::{self, Signal};
-use crate::report::{Row, Target, medians};
+use crate::report::{Row, medians};
 use crate::{Options, progress};
 
 const SHARDS: usize = 16;
@@ -51,13 +51,11 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
         stopped.push(longest_call(&entities, &names, exit).await?.1);
         application.wait_balanced(1).await?;
     }
-    let row =
-        |measure, unit, samples: &[f64], most| medians(measure, unit, samples, &[], Target::AtMost(most));
     Ok(vec![
-        row("owner killed, until its entities respond", "s", &killed, 1.0),
-        row("owner frozen, until its entities respond", "s", &frozen, 6.0),
-        row("shards move to a new member, pause", "ms", &joined, 100.0),
-        row("shards move off a stopping member, pause", "ms", &stopped, 100.0),
+        medians("owner killed, until its entities respond", "s", &killed, &[]),
+        medians("owner frozen, until its entities respond", "s", &frozen, &[]),
+        medians("shards move to a new member, pause", "ms", &joined, &[]),
+        medians("shards move off a stopping member, pause", "ms", &stopped, &[]),
     ])
 }
 

@@ -13,7 +13,7 @@ use super::CALLERS;
 use super::application::Application;
 use crate::load::WARM_UP;
 use crate::measure::median;
-use crate::report::{Row, Target, medians, row};
+use crate::report::{Row, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -45,9 +45,9 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     .await?;
     let relative = median(ours.clone()) / median(ray.clone());
     Ok(vec![
-        medians("durable calls, Python", "/s", &ours, &[], Target::AtLeast(2000.0)),
-        medians("Ray actors that write to etcd", "/s", &ray, &[], Target::None),
-        row("Python, relative to Ray", "x", relative, Target::AtLeast(1.0)),
+        medians("durable calls, Python", "/s", &ours, &[]),
+        medians("Ray actors that write to etcd", "/s", &ray, &[]),
+        row("Python, relative to Ray", "x", relative),
     ])
 }
 

@@ -8,7 +8,7 @@ use super::application::Application;
 use super::python::{isolated, numbers};
 use crate::load::WARM_UP;
 use crate::measure::median;
-use crate::report::{Row, Target, medians, row};
+use crate::report::{Row, medians, row};
 use crate::{Options, process, progress};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/workflows.py");
@@ -73,58 +73,36 @@ pub async fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     let temporal_approvals = best_of_temporal(options, "temporal-approvals").await?;
     let megabytes = |bytes: u64| bytes as f64 / 1e6;
     Ok(vec![
-        medians(
-            "a burst of messages, each to its own receiver",
-            "s",
-            &many,
-            &[],
-            Target::None,
-        ),
+        medians("a burst of messages, each to its own receiver", "s", &many, &[]),
         row(
             "burst to one receiver, relative to many",
             "x",
             median(one) / median(many),
-            Target::AtMost(3.0),
         ),
-        medians("sagas of three steps, Python", "/s", &sagas, &[], Target::None),
-        medians("the same in Temporal", "/s", &temporal, &[], Target::None),
+        medians("sagas of three steps, Python", "/s", &sagas, &[]),
+        medians("the same in Temporal", "/s", &temporal, &[]),
         row(
             "sagas, relative to Temporal",
             "x",
             median(sagas) / median(temporal),
-            Target::AtLeast(10.0),
         ),
-        medians("approval workflows, Python", "/s", &approvals, &[], Target::None),
-        medians(
-            "approval workflows in Temporal",
-            "/s",
-            &temporal_approvals,
-            &[],
-            Target::None,
-        ),
+        medians("approval workflows, Python", "/s", &approvals, &[]),
+        medians("approval workflows in Temporal", "/s", &temporal_approvals, &[]),
         row(
             "approvals, relative to Temporal",
             "x",
             median(approvals) / median(temporal_approvals),
-            Target::AtLeast(20.0),
         ),
         row(
             "memory of a member with a tenth of the waiting invocations",
             "MB",
             megabytes(few_bytes),
-            Target::None,
         ),
-        row(
-            "the same with all of them",
-            "MB",
-            megabytes(all_bytes),
-            Target::None,
-        ),
+        row("the same with all of them", "MB", megabytes(all_bytes)),
         row(
             "memory with all waiting invocations, relative to a tenth",
             "x",
             all_bytes as f64 / few_bytes as f64,
-            Target::AtMost(1.1),
         ),
     ])
 }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::balancer::{WARM_UP, load, start_backends};
 use super::{NAMESPACE, PARTITIONS, SERVICES, delete_service, holdfast, numbered, start_agents};
 use crate::measure::median;
-use crate::report::{Section, Target, row};
+use crate::report::{Section, row};
 use crate::system::{Kind, System};
 use crate::{Options, ports, process, progress};
 
@@ -126,18 +126,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
              name each, and no instances. Command: `make bench ONLY=all-services`."
         ),
         rows: vec![
-            row(
-                "request rate relative to one service",
-                "",
-                many / one,
-                Target::AtLeast(0.95),
-            ),
-            row(
-                "resident memory after the load",
-                "MB",
-                memory_mb,
-                Target::AtMost(100.0),
-            ),
+            row("request rate relative to one service", "", many / one),
+            row("resident memory after the load", "MB", memory_mb),
         ],
     })
 }

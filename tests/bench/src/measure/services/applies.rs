@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::hosts::Hosts;
 use super::{HOSTS, PARTITIONS, apply, create_services, numbered};
-use crate::report::{Row, Target, row};
+use crate::report::{Row, row};
 use crate::system::{Kind, System};
 use crate::{Options, progress};
 
@@ -26,13 +26,12 @@ pub(super) async fn measure(options: &Options) -> anyhow::Result<Vec<Row>> {
     system.stop().await?;
     let label = |count: usize| format!("one `apply` among {count} services, CPU");
     Ok(vec![
-        row(&label(FEW), "ms", few_ms, Target::None),
-        row(&label(MANY), "ms", many_ms, Target::None),
+        row(&label(FEW), "ms", few_ms),
+        row(&label(MANY), "ms", many_ms),
         row(
             &format!("`apply` among {MANY} services, relative to {FEW}"),
             "x",
             many_ms / few_ms,
-            Target::AtMost(1.0),
         ),
     ])
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{NAMESPACE, PARTITIONS, apply, delete_service, holdfast, start_agents, wait_ready};
 use crate::measure::median;
 use crate::process::{self, Signal};
-use crate::report::{Section, Target, row};
+use crate::report::{Section, row};
 use crate::system::{Kind, System};
 use crate::{Options, ports, progress};
 
@@ -111,16 +111,11 @@ fn section(results: &[Vec<WrkResult>; 3]) -> Section {
     let [p50_ms, nginx_p50_ms, direct_p50_ms] = summarize(|s| s.p50_ms);
     let [p99_ms, nginx_p99_ms, direct_p99_ms] = summarize(|s| s.p99_ms);
     let rows = vec![
-        row("requests", "/s", rate, Target::None),
-        row(
-            "request rate relative to nginx",
-            "",
-            rate / nginx_rate,
-            Target::AtLeast(0.8),
-        ),
-        row("latency, p50", "ms", p50_ms, Target::None),
-        row("latency added, p50", "ms", p50_ms - direct_p50_ms, Target::None),
-        row("latency, p99", "ms", p99_ms, Target::None),
+        row("requests", "/s", rate),
+        row("request rate relative to nginx", "", rate / nginx_rate),
+        row("latency, p50", "ms", p50_ms),
+        row("latency added, p50", "ms", p50_ms - direct_p50_ms),
+        row("latency, p99", "ms", p99_ms),
     ];
     let note = format!(
         "`wrk` sends HTTP/1.1 requests over {CONNECTIONS} connections, in alternation through `holdfast \

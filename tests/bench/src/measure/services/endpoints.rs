@@ -14,7 +14,7 @@ use super::{NAMESPACE, PARTITIONS, apply};
 use crate::kv::ResponseStream;
 use crate::load::connect;
 use crate::measure::{largest, median, wait_until};
-use crate::report::{Row, Section, Target, row};
+use crate::report::{Row, Section, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
 
@@ -80,14 +80,8 @@ struct Step {
 
 impl Step {
     fn rows(&self) -> Vec<Row> {
-        let row = |label: &str, unit, value| {
-            row(
-                &format!("{} subscribers, {label}", self.count),
-                unit,
-                value,
-                Target::None,
-            )
-        };
+        let row =
+            |label: &str, unit, value| row(&format!("{} subscribers, {label}", self.count), unit, value);
         vec![
             row(
                 "time to last delivery, median",

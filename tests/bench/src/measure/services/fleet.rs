@@ -17,14 +17,15 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use super::hosts::Hosts;
-use super::shards::{HOSTS, INSTANCES, component_spec};
+use super::shards::{INSTANCES, component_spec};
 use super::{NAMESPACE, PARTITIONS};
 use crate::measure::{SETUP_TIMEOUT, largest, median, wait_until};
-use crate::report::{Row, Section, Target, medians, row};
+use crate::report::{Row, Section, medians, row};
 use crate::system::{Kind, System};
 use crate::{Options, process, progress};
 
-const SERVICE: &str = "fleet";
+pub(super) const SERVICE: &str = "fleet";
+const HOSTS: u64 = 100;
 const SITES: u64 = 10;
 /// The share of all instances that may be unavailable.
 const TOTAL_PERCENT: u32 = 5;
@@ -44,9 +45,9 @@ const EVICTIONS_PER_SECOND: u32 = 40;
 pub struct Fleet {
     /// The controllers.
     pub system: System,
-    hosts: Hosts,
+    pub(super) hosts: Hosts,
     /// One channel to each controller.
-    channels: Vec<Channel>,
+    pub(super) channels: Vec<Channel>,
     shards: u32,
 }
 
@@ -59,7 +60,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     fleet.hosts.set_start_time(start_time);
     let mut rows = fleet.preview(options.rounds).await?;
     rows.extend(fleet.roll_out(start_time * ideal_starts(shards)).await?);
-    rows.extend(fleet.evict().await?);
+    rows.extend(fleet.evict().await?.rows());
     fleet.stop().await?;
     let note = format!(
         "One service with {shards} shards of {INSTANCES} instances on {HOSTS} simulated hosts in {SITES} sites. The \
@@ -99,9 +100,15 @@ fn site_name(number: u64) -> String {
 impl Fleet {
     /// Starts a cluster, and returns once all instances of the service are ready.
     pub async fn create(options: &Options) -> anyhow::Result<Fleet> {
+        let fleet = Fleet::start(options, options.shards, HOSTS).await?;
+        fleet.place().await?;
+        Ok(fleet)
+    }
+
+    /// Starts a cluster and its hosts, without the service.
+    pub(super) async fn start(options: &Options, shards: u32, hosts: u64) -> anyhow::Result<Fleet> {
         progress(format!(
-            "fleet: {} shards of {INSTANCES} instances",
-            options.shards
+            "fleet: {shards} shards of {INSTANCES} instances on {hosts} hosts"
         ));
         let partitions = PARTITIONS;
         let system = System::start(options, Kind::Holdfast { partitions }).await?;
@@ -124,17 +131,38 @@ impl Fleet {
                 .context("add a site")?;
         }
         let labels = |number| BTreeMap::from([("site".to_owned(), site_name(number))]);
-        let fleet = Fleet {
-            hosts: Hosts::start_labelled(&system.endpoints, HOSTS, labels).await?,
-            system,
-            channels,
-            shards: options.shards,
-        };
         let start = Instant::now();
-        fleet.apply(1).await?;
-        fleet.wait_until_good(1, 3 * SETUP_TIMEOUT).await?;
-        progress(format!("  ready after {:.1} s", start.elapsed().as_secs_f64()));
-        Ok(fleet)
+        let hosts = Hosts::start_labelled(&system.endpoints, hosts, labels).await?;
+        progress(format!("  hosts attached after {:.1?}", start.elapsed()));
+        Ok(Fleet {
+            system,
+            hosts,
+            channels,
+            shards,
+        })
+    }
+
+    /// Creates the service, and returns the time until all its instances are ready.
+    pub(super) async fn place(&self) -> anyhow::Result<Duration> {
+        let start = Instant::now();
+        self.apply(1).await?;
+        self.wait_until_good(1, 3 * SETUP_TIMEOUT).await?;
+        progress(format!("  ready after {:.1?}", start.elapsed()));
+        Ok(start.elapsed())
+    }
+
+    /// Pauses a plan, and waits for the steps that have begun.
+    pub(super) async fn pause(&self, plan: u64) -> anyhow::Result<()> {
+        let request = v1::ChangeRequest {
+            namespace: NAMESPACE.to_owned(),
+            name: SERVICE.to_owned(),
+            id: plan,
+        };
+        ChangesClient::new(self.channels[0].clone())
+            .pause(request)
+            .await
+            .context("pause the update")?;
+        self.hosts.wait_ready(self.instances() as usize).await
     }
 
     /// The number of instances of the service.
@@ -250,7 +278,7 @@ impl Fleet {
             steps = plan.steps.len();
         }
         let label = format!("plan of {steps} steps");
-        Ok(vec![medians(&label, "s", &times_s, &[], Target::AtMost(1.0))])
+        Ok(vec![medians(&label, "s", &times_s, &[])])
     }
 
     async fn roll_out(&self, ideal: Duration) -> anyhow::Result<Vec<Row>> {
@@ -279,63 +307,81 @@ impl Fleet {
         ensure!(wrong == 0, "{wrong} instances were not restarted exactly once");
         let cpu_percent = cpu_s * 100.0 / rollout_s;
         Ok(vec![
-            row("rollout", "s", rollout_s, Target::None),
-            row("rollout, ideal", "s", ideal_s, Target::None),
-            row(
-                "rollout, relative to the ideal",
-                "x",
-                rollout_s / ideal_s,
-                Target::AtMost(1.25),
-            ),
+            row("rollout", "s", rollout_s),
+            row("rollout, ideal", "s", ideal_s),
+            row("rollout, relative to the ideal", "x", rollout_s / ideal_s),
             row(
                 "rollout, CPU of the busiest controller",
                 "% of a core",
                 cpu_percent,
-                Target::None,
             ),
         ])
     }
 
     /// Requests evictions in an open loop, and times each from the moment at which it was due.
-    async fn evict(&self) -> anyhow::Result<Vec<Row>> {
+    pub(super) async fn evict(&self) -> anyhow::Result<Admissions> {
         let mut instances: Vec<(u64, u64)> = self.hosts.incarnations().into_iter().collect();
         instances.shuffle(&mut rand::rng());
         instances.truncate(EVICTIONS);
         let mut ticks = tokio::time::interval(Duration::from_secs(1) / EVICTIONS_PER_SECOND);
         let mut calls = JoinSet::new();
         for ((instance, incarnation), channel) in instances.into_iter().zip(self.channels.iter().cycle()) {
-            let request = v1::AdmitRequest {
-                namespace: NAMESPACE.to_owned(),
-                name: SERVICE.to_owned(),
-                instance,
-                incarnation,
-                action: "evict".to_owned(),
-                user: "system:serviceaccount:kube-system:node-drainer".to_owned(),
-                ..v1::AdmitRequest::default()
-            };
-            let mut client = GuardClient::new(channel.clone());
+            let decision = eviction(channel.clone(), instance, incarnation);
             let due = ticks.tick().await;
             calls.spawn(async move {
-                let decision = client.admit(request).await.context("request an eviction")?;
-                anyhow::Ok((
-                    due.elapsed().as_secs_f64() * 1000.0,
-                    decision.into_inner().allowed,
-                ))
+                let is_allowed = decision.await?;
+                anyhow::Ok((due.elapsed().as_secs_f64() * 1000.0, is_allowed))
             });
         }
         let decisions: anyhow::Result<Vec<(f64, bool)>> = calls.join_all().await.into_iter().collect();
         let (mut times_ms, allowed): (Vec<f64>, Vec<bool>) = decisions?.into_iter().unzip();
         times_ms.sort_by(f64::total_cmp);
-        let p99_ms = times_ms[(times_ms.len() * 99).div_ceil(100) - 1];
-        let allowed_percent =
-            allowed.iter().filter(|allowed| **allowed).count() as f64 * 100.0 / allowed.len() as f64;
-        Ok(vec![
-            row("admission, p50", "ms", median(times_ms.clone()), Target::None),
-            row("admission, p99", "ms", p99_ms, Target::AtMost(20.0)),
-            row("admission, maximum", "ms", largest(&times_ms), Target::None),
-            row("evictions allowed", "%", allowed_percent, Target::None),
-        ])
+        let allowed = allowed.into_iter().filter(|allowed| *allowed).count();
+        progress(format!(
+            "  {allowed} of {} evictions allowed; p50 {:.1} ms",
+            times_ms.len(),
+            median(times_ms.clone())
+        ));
+        Ok(Admissions { times_ms, allowed })
     }
+}
+
+/// The decisions on a series of evictions.
+pub(super) struct Admissions {
+    /// Sorted.
+    times_ms: Vec<f64>,
+    allowed: usize,
+}
+
+impl Admissions {
+    pub(super) fn p99_ms(&self) -> f64 {
+        self.times_ms[(self.times_ms.len() * 99).div_ceil(100) - 1]
+    }
+
+    fn rows(&self) -> [Row; 4] {
+        let allowed_percent = self.allowed as f64 * 100.0 / self.times_ms.len() as f64;
+        [
+            row("admission, p50", "ms", median(self.times_ms.clone())),
+            row("admission, p99", "ms", self.p99_ms()),
+            row("admission, maximum", "ms", largest(&self.times_ms)),
+            row("evictions allowed", "%", allowed_percent),
+        ]
+    }
+}
+
+/// Returns whether an instance may be evicted.
+pub(super) async fn eviction(channel: Channel, instance: u64, incarnation: u64) -> anyhow::Result<bool> {
+    let request = v1::AdmitRequest {
+        namespace: NAMESPACE.to_owned(),
+        name: SERVICE.to_owned(),
+        instance,
+        incarnation,
+        action: "evict".to_owned(),
+        user: "system:serviceaccount:kube-system:node-drainer".to_owned(),
+        ..v1::AdmitRequest::default()
+    };
+    let decision = GuardClient::new(channel).admit(request).await;
+    Ok(decision.context("request an eviction")?.into_inner().allowed)
 }
 
 /// The service's specification. Another `version` restarts all instances.

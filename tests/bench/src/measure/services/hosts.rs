@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
+use futures::{StreamExt, TryStreamExt};
 use holdfast_client::Client;
 use holdfast_client::v1::from_host::What as Outbound;
 use holdfast_client::v1::to_host::What as Inbound;
@@ -20,6 +21,8 @@ use tokio::time::Instant;
 use crate::measure::wait_until;
 
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(types::limits::HOST_HEARTBEAT_MS);
+
+const CONCURRENT_ATTACHMENTS: usize = 8;
 
 /// Identifies an instance by service number and ordinal.
 type InstanceKey = (u32, u64);
@@ -51,6 +54,8 @@ struct HostState {
     controllers: Vec<UnboundedSender<FromHost>>,
     /// Whether running instances are reported as not ready.
     unready: bool,
+    /// Whether heartbeats leave the positions as they are.
+    is_idle: bool,
     /// How long a new incarnation needs to become ready.
     start_time: Duration,
     /// The incarnations that are not ready yet, each with the status that it will report.
@@ -73,21 +78,31 @@ impl Hosts {
             hosts: Vec::new(),
             streams: JoinSet::new(),
         };
-        for number in 1..=count {
+        let attach = async |number: u64| {
             let host = Arc::new(Host {
                 number,
                 labels: labels(number),
                 table: Mutex::default(),
             });
+            let mut streams = Vec::new();
             for endpoint in endpoints {
                 let client = Client::new([endpoint], holdfast_client::Options::default())?;
                 let (sender, receiver) = unbounded();
                 host.attach(sender)?;
-                let stream = client.attach_host(receiver).await?;
+                streams.push(client.attach_host(receiver).await?);
+            }
+            anyhow::Ok((host, streams))
+        };
+        let origin = Instant::now();
+        let mut attached = futures::stream::iter(1..=count)
+            .map(attach)
+            .buffer_unordered(CONCURRENT_ATTACHMENTS);
+        while let Some((host, streams)) = attached.try_next().await? {
+            for stream in streams {
                 all.streams.spawn(host.clone().listen(stream));
             }
-            let phase = HEARTBEAT_PERIOD.mul_f64(number as f64 / count as f64);
-            all.streams.spawn(host.clone().send_heartbeats(phase));
+            let first = origin + HEARTBEAT_PERIOD.mul_f64(host.number as f64 / count as f64);
+            all.streams.spawn(host.clone().send_heartbeats(first));
             all.hosts.push(host);
         }
         Ok(all)
@@ -112,6 +127,20 @@ impl Hosts {
     pub fn set_start_time(&self, start_time: Duration) {
         for host in &self.hosts {
             host.table.lock().start_time = start_time;
+        }
+    }
+
+    /// Sets whether positions advance with each heartbeat.
+    pub fn set_advancing(&self, is_advancing: bool) {
+        for host in &self.hosts {
+            host.table.lock().is_idle = !is_advancing;
+        }
+    }
+
+    /// Makes [`Hosts::restart_times`] ignore the failures so far.
+    pub fn forget_failures(&self) {
+        for host in &self.hosts {
+            host.table.lock().exited.clear();
         }
     }
 
@@ -202,14 +231,15 @@ impl Host {
     }
 
     /// Sends heartbeats, and reports the advancing positions of instances with roles.
-    async fn send_heartbeats(self: Arc<Host>, phase: Duration) {
-        let mut ticks = tokio::time::interval_at(Instant::now() + phase, HEARTBEAT_PERIOD);
+    async fn send_heartbeats(self: Arc<Host>, first: Instant) {
+        let mut ticks = tokio::time::interval_at(first, HEARTBEAT_PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
             let mut table = self.table.lock();
             let mut changed = BTreeSet::new();
-            for (space, facts) in &mut table.statuses {
+            let is_idle = table.is_idle;
+            for (space, facts) in table.statuses.iter_mut().filter(|_| !is_idle) {
                 for role in facts.instances.iter_mut().filter_map(|fact| fact.role.as_mut()) {
                     role.position = position();
                     changed.insert(*space);

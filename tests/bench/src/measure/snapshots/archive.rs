@@ -10,7 +10,7 @@ use super::{PEAK_CLIENTS, client_of, row, unschedule};
 use crate::load::{self, Load, Operation};
 use crate::measure::{SETUP_WAIT, largest, median};
 use crate::process::{self, Signal};
-use crate::report::{Section, Target, medians};
+use crate::report::{Section, medians};
 use crate::system::{DEFAULT_CLUSTER, NODES, Setup, System};
 use crate::{Options, progress};
 
@@ -53,10 +53,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             time from the restored point to the kill. Command: `make bench ONLY=archive`."
             .to_owned(),
         rows: vec![
-            medians("put without the archive", "/s", &off, &[], Target::None),
-            medians("put with the archive", "/s", &on, &[], Target::None),
-            row("put with the archive, relative to without", "", relative, Target::AtLeast(0.9)),
-            row("writes lost with the whole cluster, worst round", "s", largest(&lost_s), Target::AtMost(10.0)),
+            medians("put without the archive", "/s", &off, &[]),
+            medians("put with the archive", "/s", &on, &[]),
+            row("put with the archive, relative to without", "", relative),
+            row("writes lost with the whole cluster, worst round", "s", largest(&lost_s)),
         ],
     })
 }

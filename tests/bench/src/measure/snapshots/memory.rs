@@ -8,7 +8,7 @@ use super::permits::{self, LARGE_PARTITIONS, MEMORY_MB};
 use super::{megabytes, row, scratch_dir, take_snapshot, use_local_repository};
 use crate::measure::median;
 use crate::process;
-use crate::report::{Row, Target};
+use crate::report::Row;
 use crate::system::System;
 use crate::{Options, progress};
 
@@ -16,9 +16,6 @@ use crate::{Options, progress};
 const PERMITS: usize = 1;
 /// Delay after a restart, until temporary startup allocations are released.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Allowed extra memory as a percentage of the extra partition size. It covers allocator noise of one or two
-/// file parts.
-const MAX_GROWTH_PERCENT: f64 = 5.0;
 
 /// Measures memory use and then stops the cluster, whose last partitions must have the sizes in `MEMORY_MB`.
 pub(super) async fn run(options: &Options, mut system: System) -> anyhow::Result<Vec<Row>> {
@@ -36,13 +33,12 @@ pub(super) async fn run(options: &Options, mut system: System) -> anyhow::Result
     let further = (MEMORY_MB[1] - MEMORY_MB[0]) as f64;
     let grown = (large - small) / further * 100.0;
     Ok(vec![
-        row(label(MEMORY_MB[0]), "MB", small, Target::None),
-        row(label(MEMORY_MB[1]), "MB", large, Target::None),
+        row(label(MEMORY_MB[0]), "MB", small),
+        row(label(MEMORY_MB[1]), "MB", large),
         row(
             format!("extra memory relative to the {further} MB size difference"),
             "%",
             grown,
-            Target::AtMost(MAX_GROWTH_PERCENT),
         ),
     ])
 }

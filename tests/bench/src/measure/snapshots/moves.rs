@@ -13,7 +13,7 @@ use super::{ClientImpact, client_of, half_peak, megabytes, row, unschedule};
 use crate::kv::Connection;
 use crate::load::{self, Load, Operation, VALUE_BYTES};
 use crate::measure::{Namespace, create_namespaces, largest, median, partitions, write_keys};
-use crate::report::{Row, Section, Target, medians};
+use crate::report::{Row, Section, medians};
 use crate::system::{DEFAULT_CLUSTER, System};
 use crate::{Options, process, progress};
 
@@ -26,8 +26,6 @@ const AFTER_MOVE: Duration = Duration::from_secs(1);
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 /// Allows for ticks of the partitions' clocks. A removal commits many entries per second.
 const IDLE_ENTRIES: u64 = 10;
-/// Allowed extra memory as a percentage of the extra size, as for snapshots.
-const MAX_GROWTH_PERCENT: f64 = 5.0;
 
 /// Moves namespaces of three sizes, and then splits and merges a busy partition.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
@@ -61,23 +59,12 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
             pauses_ms.push(pause_ms);
             impacts.push(impact);
         }
-        rows.push(medians(
-            &format!("{work}, pause"),
-            "ms",
-            &pauses_ms,
-            &[],
-            Target::AtMost(200.0),
-        ));
+        rows.push(medians(&format!("{work}, pause"), "ms", &pauses_ms, &[]));
         rows.extend(ClientImpact::rows(&impacts, &work, rate));
     }
     system.stop().await?;
     let failed = split_and_merge(options).await? as f64;
-    rows.push(row(
-        "split and merge, failed requests",
-        "",
-        failed,
-        Target::AtMost(0.0),
-    ));
+    rows.push(row("split and merge, failed requests", "", failed));
     Ok(Section {
         title: "Moving namespaces".to_owned(),
         note: "A namespace moves to a new partition or back, while clients write to another at half the peak rate. The pause is \
@@ -198,22 +185,10 @@ async fn memory_rows(
         progress(format!("moves: {peaks:.0?} MB above the baseline"));
     }
     let peaks = peaks.map(median);
-    let memory = |(size_mb, peak)| {
-        row(
-            format!("memory for a move of {size_mb} MB"),
-            "MB",
-            peak,
-            Target::None,
-        )
-    };
+    let memory = |(size_mb, peak)| row(format!("memory for a move of {size_mb} MB"), "MB", peak);
     let mut rows: Vec<Row> = sizes_mb.into_iter().zip(peaks).map(memory).collect();
     let grown = (peaks[2] - peaks[1]) / (sizes_mb[2] - sizes_mb[1]) as f64 * 100.0;
-    rows.push(row(
-        "extra memory relative to the extra size moved",
-        "%",
-        grown,
-        Target::AtMost(MAX_GROWTH_PERCENT),
-    ));
+    rows.push(row("extra memory relative to the extra size moved", "%", grown));
     Ok(rows)
 }
 

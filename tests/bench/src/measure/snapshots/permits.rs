@@ -1,8 +1,6 @@
 //! Snapshot time at fixed concurrency limits (permits), with a high-latency repository and with a disk-bound
 //! one.
 
-use std::time::Duration;
-
 use anyhow::Context;
 use holdfast_client::{PartitionId, v1};
 
@@ -11,18 +9,16 @@ use super::{
     SnapshotResult, client_of, memory, namespace_per_partition, row, scratch_dir, take_snapshot, unschedule,
     use_local_repository,
 };
-use crate::bucket::Bucket;
+use crate::distant_bucket::{DELAY, DistantBucket};
 use crate::load::VALUE_BYTES;
 use crate::measure::{Keys, each, median, write_keys};
-use crate::report::{Row, Section, Target, medians};
+use crate::report::{Row, Section, medians};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
 
 const PERMITS: [usize; 5] = [1, 2, 4, 8, 16];
 /// Only snapshots with at least as many permits as the plain copy has threads are compared with it.
 const MIN_PERMITS_FOR_COPY: usize = 4;
-/// Latency added to each repository request.
-const DELAY: Duration = Duration::from_millis(20);
 const SMALL_PARTITIONS: u32 = 256;
 /// Number of partitions in the three-node measurement.
 const THREE_NODE_PARTITIONS: u32 = 64;
@@ -54,11 +50,11 @@ pub async fn small(options: &Options) -> anyhow::Result<Section> {
     unschedule(&system).await?;
     let namespaces = namespace_per_partition(&system).await?;
     write_keys(&system, &namespaces, SMALL).await?;
-    let bucket = Bucket::start(options, DELAY).await?;
+    let bucket = DistantBucket::start().await?;
     let mut points = Vec::new();
     for permits in PERMITS {
         let mut setup = fixed_permits(SMALL_PARTITIONS, permits);
-        bucket.configure(&mut setup, &format!("permits-{permits}"))?;
+        bucket.configure(&mut setup, &format!("permits-{permits}"));
         system.restart(options, &setup).await?;
         // The first snapshot opens the repository and is not measured.
         take_snapshot(&system, &[PartitionId::META]).await?;
@@ -66,7 +62,7 @@ pub async fn small(options: &Options) -> anyhow::Result<Section> {
     }
     system.stop().await?;
     let note = format!(
-        "One node with {SMALL_PARTITIONS} partitions of about 50 KB, and a local S3 server that delays each \
+        "One node with {SMALL_PARTITIONS} partitions of about 50 KB, and a mock of S3 in memory that delays each \
          request by {} ms. Permits limit a node's concurrent exports and uploads. The three-node rows use \
          {THREE_NODE_PARTITIONS} such partitions and compare 16 permits per node with all limits set to 1, \
          including the cluster-wide one. A cluster-wide job also snapshots the meta partition and publishes \
@@ -86,7 +82,7 @@ pub async fn small(options: &Options) -> anyhow::Result<Section> {
 }
 
 /// Compares parallel and serial snapshots on three nodes.
-async fn against_serial(options: &Options, bucket: &Bucket) -> anyhow::Result<Vec<Row>> {
+async fn against_serial(options: &Options, bucket: &DistantBucket) -> anyhow::Result<Vec<Row>> {
     let mut system = System::start_holdfast(options, &Setup::new(NODES, THREE_NODE_PARTITIONS)).await?;
     unschedule(&system).await?;
     let namespaces = namespace_per_partition(&system).await?;
@@ -100,7 +96,7 @@ async fn against_serial(options: &Options, bucket: &Bucket) -> anyhow::Result<Ve
             nodes: NODES,
             ..fixed_permits(THREE_NODE_PARTITIONS, permits)
         };
-        bucket.configure(&mut setup, &format!("three-{permits}"))?;
+        bucket.configure(&mut setup, &format!("three-{permits}"));
         system.restart(options, &setup).await?;
         client_of(&system)?
             .set_snapshot_limits(v1::SnapshotLimits { at_once })
@@ -120,12 +116,7 @@ async fn against_serial(options: &Options, bucket: &Bucket) -> anyhow::Result<Ve
 
 fn speedup_row(points: &[Point], remark: &str) -> Row {
     let times = points[0].seconds() / points[points.len() - 1].seconds();
-    row(
-        format!("speedup of 16 permits{remark}"),
-        "",
-        times,
-        Target::AtLeast(12.0),
-    )
+    row(format!("speedup of 16 permits{remark}"), "", times)
 }
 
 /// Measures 16 partitions of 64 MB with a repository directory on the same disk.
@@ -186,7 +177,6 @@ pub async fn large(options: &Options) -> anyhow::Result<Section> {
         "%",
         &relative_speeds,
         &[],
-        Target::AtLeast(70.0),
     ));
     section.rows.extend(memory::run(options, system).await?);
     Ok(section)
@@ -233,13 +223,7 @@ impl Point {
 
     fn row(&self, remark: &str) -> Row {
         let measure = format!("permits {}{remark}", self.permits);
-        medians(
-            &measure,
-            "s",
-            &each(&self.jobs, |job| job.seconds),
-            &[],
-            Target::None,
-        )
+        medians(&measure, "s", &each(&self.jobs, |job| job.seconds), &[])
     }
 
     fn seconds(&self) -> f64 {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::permits::of_size;
 use super::{ClientImpact, client_of, half_peak, namespace_per_partition, row, take_snapshot, unschedule};
 use crate::measure::{partitions, write_keys};
-use crate::report::{Section, Target};
+use crate::report::Section;
 use crate::scrape::metric;
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
@@ -52,12 +52,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         let start = Instant::now();
         moved().await?;
         let seconds = start.elapsed().as_secs_f64();
-        rows.push(row(
-            format!("{work}, without load, single run"),
-            "s",
-            seconds,
-            Target::None,
-        ));
+        rows.push(row(format!("{work}, without load, single run"), "s", seconds));
     }
     system.stop().await?;
     Ok(Section {

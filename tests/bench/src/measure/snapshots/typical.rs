@@ -16,7 +16,7 @@ use super::{
 use crate::bucket::Bucket;
 use crate::load::VALUE_BYTES;
 use crate::measure::{Keys, Namespace, each, largest, median, write_keys};
-use crate::report::{Row, Section, Target, medians};
+use crate::report::{Row, Section, medians};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
 
@@ -45,7 +45,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
     progress(format!(
         "snapshots: {PARTITIONS} small partitions, to an S3 server"
     ));
-    let bucket = Bucket::start(options, Duration::ZERO).await?;
+    let bucket = Bucket::start(options).await?;
     let mut setup = Setup::new(NODES, PARTITIONS);
     bucket.configure(&mut setup, "small")?;
     let started = Instant::now();
@@ -83,7 +83,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         rounds.push(impact);
         sent.push(megabytes(full.sent_bytes));
     }
-    rows.push(row("full snapshot, size", "MB", median(sent), Target::None));
+    rows.push(row("full snapshot, size", "MB", median(sent)));
     rows.extend(ClientImpact::rows(&rounds, "full snapshot", rate));
     system.stop().await?;
     Ok(Section {
@@ -116,7 +116,7 @@ async fn small(options: &Options, system: &System) -> anyhow::Result<Vec<Row>> {
     }
     let seconds = each(&all, |job| job.seconds);
     let measure = format!("{PARTITIONS} small partitions, local S3");
-    Ok(vec![medians(&measure, "s", &seconds, &[], Target::AtMost(0.8))])
+    Ok(vec![medians(&measure, "s", &seconds, &[])])
 }
 
 /// Repeatedly changes some keys of each namespace and measures how much the next snapshot uploads.
@@ -130,24 +130,9 @@ async fn after_changes(system: &System, namespaces: &[Namespace], count: u64) ->
     progress(format!("  sent {percent:.1?} %"));
     let mean = percent.iter().sum::<f64>() / CHANGES as f64;
     Ok([
-        row(
-            "incremental snapshot, first",
-            "%",
-            percent[0],
-            Target::AtMost(15.0),
-        ),
-        row(
-            format!("incremental snapshot, mean of {CHANGES}"),
-            "%",
-            mean,
-            Target::AtMost(15.0),
-        ),
-        row(
-            "incremental snapshot, largest",
-            "%",
-            largest(&percent),
-            Target::None,
-        ),
+        row("incremental snapshot, first", "%", percent[0]),
+        row(format!("incremental snapshot, mean of {CHANGES}"), "%", mean),
+        row("incremental snapshot, largest", "%", largest(&percent)),
     ])
 }
 
@@ -180,5 +165,5 @@ async fn restore(options: &Options, system: &System, repository: &Path) -> anyho
         std::fs::remove_dir_all(&restored).context("remove the restored data")?;
     }
     let measure = "restore, speed relative to a copy";
-    Ok(medians(measure, "%", &speeds, &[], Target::AtLeast(60.0)))
+    Ok(medians(measure, "%", &speeds, &[]))
 }
