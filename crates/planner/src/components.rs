@@ -187,7 +187,7 @@ impl ComponentPlanner {
         now_ms: u64,
     ) -> BTreeSet<GroupId> {
         let roster = hosts.roster().clone();
-        let has_new_roster = !self.agenda.has_roster(&roster);
+        let has_other_hosts = self.agenda.has_other_hosts(&roster);
         let changed = self
             .agenda
             .take_changed(all, &roster, reported, &self.occupancy, now_ms);
@@ -197,7 +197,7 @@ impl ComponentPlanner {
             self.occupancy
                 .set(id, members.filter_map(|id| all.instance(*id)), spec, hosts);
         }
-        if has_new_roster {
+        if has_other_hosts {
             let fills_hosts = |component: &&Component| {
                 let instances = component.shards * component.spec.scaling.min;
                 roster.len() > SHORTLIST_ABOVE_HOSTS && instances as usize >= roster.len()
@@ -236,7 +236,14 @@ impl GroupPlanner<'_> {
             }
             let directive = directives.of(group);
             let result = self.plan_one(group, &directive);
-            agenda.record(self.snapshot, group, directive, &result, &mut plan);
+            agenda.record(
+                self.snapshot,
+                group,
+                directive,
+                &result,
+                self.hosts.take_searched(),
+                &mut plan,
+            );
             size += result
                 .groups
                 .first()

@@ -51,7 +51,7 @@ pub struct Hosts {
     known: Mutex<BTreeMap<u64, HostState>>,
     /// It is updated while `known` is locked.
     index: Mutex<ReportIndex>,
-    /// Incremented, while `known` is locked, whenever a host connects, disconnects, falls silent or is heard again.
+    /// Incremented, while `known` is locked, whenever a host connects, disconnects or is removed.
     connection_changes: AtomicU64,
     /// Shared by all hosts that report nothing about a service.
     empty_report: Arc<HostReport>,
@@ -320,7 +320,7 @@ impl Hosts {
         // Counted back from now, so that a pause of this process does not count against the host.
         let now = Instant::now();
         state.silent_since = overdue.map(|overdue| now.checked_sub(overdue).unwrap_or(now));
-        self.connection_changes.fetch_add(1, Ordering::SeqCst);
+        self.index.lock().silence_changes.insert(host);
         state.reports.keys().copied().collect()
     }
 

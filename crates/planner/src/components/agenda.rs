@@ -37,14 +37,26 @@ pub(super) struct Agenda {
     singled_out: Vec<GroupId>,
     /// The groups for which [`awaits_positions`] held when they were last planned.
     awaiting: BTreeSet<GroupId>,
+    /// The groups whose last plan has looked for a host. Only they can gain from a new one.
+    searching: BTreeSet<GroupId>,
     permits: PermitQueue,
 }
 
 impl Agenda {
-    pub(super) fn has_roster(&self, roster: &Arc<Roster>) -> bool {
-        self.roster
-            .as_ref()
-            .is_some_and(|known| Arc::ptr_eq(known, roster))
+    /// Whether a shortlist of the previous pass's hosts may not fit those of `roster`.
+    pub(super) fn has_other_hosts(&self, roster: &Roster) -> bool {
+        self.roster.as_ref().is_none_or(|previous| {
+            let is_same = |old: &ObservedHost, new: &ObservedHost| {
+                old.is_reachable() == new.is_reachable()
+                    && old.draining == new.draining
+                    && old.labels == new.labels
+                    && old.drivers == new.drivers
+            };
+            let mut differences = roster.differences(previous);
+            !std::ptr::eq(previous.as_ref(), roster)
+                && (!roster.removed(previous).is_empty()
+                    || differences.any(|(_, old, new)| old.is_none_or(|old| !is_same(old, new))))
+        })
     }
 
     /// Returns the groups whose records, reports or hosts have changed since the previous call, and makes them due.
@@ -58,16 +70,19 @@ impl Agenda {
     ) -> BTreeSet<GroupId> {
         let mut changed = std::mem::take(&mut self.changed);
         let previous = self.roster.replace(roster.clone());
-        let has_new_capacity = match &previous {
-            Some(previous) => {
-                !Arc::ptr_eq(previous, roster) && compare_rosters(previous, roster, &mut reported)
-            }
-            None => true,
-        };
-        if has_new_capacity {
-            all.groups
+        match &previous {
+            None => all
+                .groups
                 .keys()
-                .for_each(|id| self.queue.push(id, Due::At(now_ms)));
+                .for_each(|id| self.queue.push(id, Due::At(now_ms))),
+            Some(previous)
+                if !Arc::ptr_eq(previous, roster) && compare_rosters(previous, roster, &mut reported) =>
+            {
+                self.searching
+                    .iter()
+                    .for_each(|id| self.queue.push(id, Due::At(now_ms)));
+            }
+            Some(_) => {}
         }
         let residents = reported
             .hosts
@@ -106,6 +121,7 @@ impl Agenda {
         self.queue.remove(id);
         self.planned.remove(id);
         self.awaiting.remove(id);
+        self.searching.remove(id);
     }
 
     /// Makes the groups due whose directives have changed although their records have not.
@@ -168,6 +184,7 @@ impl Agenda {
         group: &Group,
         directive: Directive,
         result: &ServicePlan,
+        has_searched: bool,
         plan: &mut ServicePlan,
     ) {
         let id = &group.id;
@@ -177,6 +194,7 @@ impl Agenda {
         self.awaiting.extend(awaits_positions(group).then(|| id.clone()));
         self.changed
             .extend((!result.groups.is_empty()).then(|| id.clone()));
+        self.searching.extend(has_searched.then(|| id.clone()));
         self.permits.update(snapshot.all, id, &result.denied);
         for retry_ms in result.denied.iter().filter_map(|stop| stop.retry_ms) {
             plan.wake(now_ms.saturating_add(retry_ms));
@@ -191,11 +209,9 @@ impl Agenda {
 
 /// Adds the differences between two rosters to `changes`. Returns whether a host may have become able to take instances.
 fn compare_rosters(old: &Roster, new: &Roster, changes: &mut ReportChanges) -> bool {
-    let removed = old.iter().filter(|(id, _)| new.get(*id).is_none());
-    changes.hosts.extend(removed.map(|(id, _)| id));
+    changes.hosts.extend(new.removed(old));
     let mut has_new_capacity = false;
-    for (id, host) in new.iter() {
-        let previous = old.get(id);
+    for (id, previous, host) in new.differences(old) {
         if previous.is_none_or(|previous| !has_same_standing(previous, host)) {
             changes.hosts.insert(id);
             has_new_capacity |= host.is_reachable() && !host.draining && host.silent_ms == 0;

@@ -4,7 +4,7 @@
 //! share. The rest, such as a host's report and its free capacity, is read from a [`HostSource`] when the pass first looks at
 //! that host, and then stays the same until the pass ends.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -14,11 +14,12 @@ use super::shortlist::Shortlist;
 use super::{HostReport, ObservedHost};
 
 /// The registered hosts, with at least their labels, sites and reachability.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Roster {
     /// Sorted.
     ids: Vec<u64>,
-    hosts: Vec<ObservedHost>,
+    /// Successive rosters share the hosts that have not changed.
+    hosts: Vec<Arc<ObservedHost>>,
     draining: Vec<u64>,
     has_sites: bool,
     has_unknown: bool,
@@ -67,6 +68,8 @@ pub struct HostView {
     source: Option<Arc<dyn HostSource>>,
     /// In the roster's order.
     observed: Vec<OnceCell<Box<ObservedHost>>>,
+    /// See [`HostView::take_searched`].
+    is_searched: Cell<bool>,
     /// The planner lends this for a pass.
     pub(crate) loads: HostLoads,
 }
@@ -79,7 +82,7 @@ impl From<BTreeMap<u64, ObservedHost>> for Roster {
             draining: draining.map(|(id, _)| *id).collect(),
             has_sites: hosts.values().any(|host| host.site.is_some()),
             has_unknown: hosts.values().any(|host| host.reachability_unknown),
-            hosts: hosts.into_values().collect(),
+            hosts: hosts.into_values().map(Arc::new).collect(),
         }
     }
 }
@@ -87,7 +90,43 @@ impl From<BTreeMap<u64, ObservedHost>> for Roster {
 impl Roster {
     /// The hosts, by id.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &ObservedHost)> {
-        self.ids.iter().copied().zip(&self.hosts)
+        self.ids.iter().copied().zip(self.hosts.iter().map(Arc::as_ref))
+    }
+
+    /// Changes how long a host has been silent.
+    pub fn set_silence(&mut self, id: u64, silent_ms: u64) {
+        if let Ok(index) = self.ids.binary_search(&id) {
+            Arc::make_mut(&mut self.hosts[index]).silent_ms = silent_ms;
+        }
+    }
+
+    /// The hosts that may differ from those of an `earlier` roster, each with its entry there.
+    pub(crate) fn differences<'a>(
+        &'a self,
+        earlier: &'a Roster,
+    ) -> impl Iterator<Item = (u64, Option<&'a ObservedHost>, &'a ObservedHost)> {
+        let hosts = self.ids.iter().zip(&self.hosts).enumerate();
+        let changed = hosts.filter(|(index, (_, host))| {
+            earlier
+                .hosts
+                .get(*index)
+                .is_none_or(|old| !Arc::ptr_eq(old, host))
+        });
+        changed.map(|(_, (id, host))| (*id, earlier.get(*id), host.as_ref()))
+    }
+
+    /// The hosts of an `earlier` roster that this one lacks.
+    pub(crate) fn removed(&self, earlier: &Roster) -> Vec<u64> {
+        let candidates = if self.ids == earlier.ids {
+            &[][..]
+        } else {
+            &earlier.ids
+        };
+        candidates
+            .iter()
+            .copied()
+            .filter(|id| self.get(*id).is_none())
+            .collect()
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&ObservedHost> {
@@ -144,6 +183,7 @@ impl HostView {
             observed: vec![OnceCell::new(); roster.len()],
             roster,
             source,
+            is_searched: Cell::default(),
             loads: HostLoads::default(),
         }
     }
@@ -160,6 +200,7 @@ impl HostView {
 
     /// All hosts. This costs as much as the cluster is large.
     pub fn iter(&self) -> impl Iterator<Item = (&u64, &ObservedHost)> + Clone {
+        self.is_searched.set(true);
         let ids = self.roster.ids.iter().enumerate();
         ids.map(|(index, id)| (id, self.at(index)))
     }
@@ -171,6 +212,11 @@ impl HostView {
 
     pub(crate) fn roster(&self) -> &Arc<Roster> {
         &self.roster
+    }
+
+    /// Whether anything has searched the hosts since the last call, so that another host could change its result.
+    pub(crate) fn take_searched(&self) -> bool {
+        self.is_searched.take()
     }
 
     /// Lets a pass deduct what it has planned.
@@ -223,6 +269,7 @@ impl HostView {
     }
 
     pub(super) fn shortlist(&self, placement: &Placement) -> Option<&Shortlist> {
+        self.is_searched.set(true);
         let mut shortlists = self.loads.shortlists.iter();
         shortlists.find(|shortlist| shortlist.is_for(placement))
     }
@@ -230,7 +277,7 @@ impl HostView {
     fn at(&self, index: usize) -> &ObservedHost {
         self.observed[index].get_or_init(|| {
             let id = self.roster.ids[index];
-            let mut host = self.roster.hosts[index].clone();
+            let mut host = ObservedHost::clone(&self.roster.hosts[index]);
             if let Some(source) = &self.source {
                 source.complete(id, &mut host);
             }

@@ -318,7 +318,7 @@ pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &mut Draft<'_>) -
     if !root.has_ordinal_ranges() {
         return Some(choice);
     }
-    if hosts.roster().has_unknown() {
+    if hosts.iter().any(|(_, host)| host.reachability_unknown) {
         draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS));
         return None;
     }

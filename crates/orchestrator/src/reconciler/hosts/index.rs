@@ -20,6 +20,8 @@ pub(super) struct ReportIndex {
     reporting: BTreeSet<(u32, u64)>,
     /// Those whose report has a retained directory.
     retaining: BTreeSet<(u32, u64)>,
+    /// The hosts that have fallen silent or have been heard again, and whose entry in the roster does not show that yet.
+    pub(super) silence_changes: BTreeSet<u64>,
     /// For the services that follow the news. Each set is bounded by the service's instances or by the hosts.
     pub(super) news: BTreeMap<u32, HostNews>,
 }

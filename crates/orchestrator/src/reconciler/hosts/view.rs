@@ -28,7 +28,6 @@ pub(super) struct SharedRoster {
     sites: Vec<Site>,
     /// See [`Hosts::connection_changes`].
     connection_changes: u64,
-    built_at: Instant,
     /// When the next grace period ends.
     expires_at: Option<Instant>,
     /// The hosts that are neither connected nor unreachable.
@@ -40,7 +39,6 @@ pub(super) struct SharedRoster {
 struct ServiceSource {
     hosts: Arc<Hosts>,
     service: u32,
-    roster_age_ms: u64,
     /// The running instances of other services in each site that has a capacity.
     others: BTreeMap<String, usize>,
     allowances: Option<Allowances>,
@@ -91,7 +89,7 @@ impl Hosts {
     }
 
     fn source(self: &Arc<Hosts>, map: &Arc<ClusterMap>, service: u32) -> (Arc<Roster>, ServiceSource) {
-        let (roster, built_at) = self.roster(map);
+        let roster = self.roster(map);
         let limited = map.sites.iter().filter(|site| site.capacity != 0);
         let mut others: BTreeMap<String, usize> = limited.map(|site| (site.name.clone(), 0)).collect();
         if !others.is_empty() {
@@ -105,7 +103,6 @@ impl Hosts {
         let source = ServiceSource {
             hosts: self.clone(),
             service,
-            roster_age_ms: built_at.elapsed().as_millis() as u64,
             others,
             allowances: None,
             neighbors: Vec::new(),
@@ -113,8 +110,7 @@ impl Hosts {
         (roster, source)
     }
 
-    /// Returns the current roster, and when it was built.
-    fn roster(&self, map: &Arc<ClusterMap>) -> (Arc<Roster>, Instant) {
+    fn roster(&self, map: &Arc<ClusterMap>) -> Arc<Roster> {
         let mut slot = self.roster.lock();
         let current = slot.take().filter(|shared| {
             let is_same_map = std::ptr::eq(shared.map.as_ptr(), Arc::as_ptr(map));
@@ -124,7 +120,14 @@ impl Hosts {
         });
         let shared = slot.insert(current.unwrap_or_else(|| self.build_roster(map)));
         shared.map = Arc::downgrade(map);
-        (shared.roster.clone(), shared.built_at)
+        // On a busy network that happens all the time, so it must not cost a new roster.
+        let known = self.known.lock();
+        let changed = std::mem::take(&mut self.index.lock().silence_changes);
+        for id in changed {
+            let silent_ms = known.get(&id).map_or(0, HostState::silent_ms);
+            Arc::make_mut(&mut shared.roster).set_silence(id, silent_ms);
+        }
+        shared.roster.clone()
     }
 
     fn build_roster(&self, map: &ClusterMap) -> SharedRoster {
@@ -154,7 +157,7 @@ impl Hosts {
                 reachability_unknown: state.is_none() && !unreachable,
                 just_connected: settled_at.is_some(),
                 report: self.empty_report.clone(),
-                ..state.map(|state| state.standing(now)).unwrap_or_default()
+                ..state.map(HostState::standing).unwrap_or_default()
             };
             hosts.insert(host.id, observed);
         }
@@ -166,7 +169,6 @@ impl Hosts {
             hosts: map.hosts.clone(),
             sites: map.sites.clone(),
             connection_changes,
-            built_at: now,
             expires_at: expiries.into_iter().min(),
             reconnecting,
             roster: Arc::new(hosts.into()),
@@ -175,13 +177,15 @@ impl Hosts {
 }
 
 impl HostState {
+    fn silent_ms(&self) -> u64 {
+        self.silent_since
+            .map_or(0, |since| (since.elapsed().as_millis() as u64).max(1))
+    }
+
     /// What changes only with the connection.
-    fn standing(&self, now: Instant) -> ObservedHost {
-        let silence = self
-            .silent_since
-            .map(|since| now.saturating_duration_since(since));
+    fn standing(&self) -> ObservedHost {
         ObservedHost {
-            silent_ms: silence.map_or(0, |silence| (silence.as_millis() as u64).max(1)),
+            silent_ms: self.silent_ms(),
             agent_exited: self.has_exited,
             legacy: self.hello.protocol == 0,
             ignores_secrets: self.hello.protocol < 2,
@@ -209,6 +213,10 @@ impl HostState {
         for (kind, count) in &self.hello.devices {
             let free = count.saturating_sub(used.devices.get(kind).copied().unwrap_or(0));
             host.free_devices.insert(kind.clone(), free);
+        }
+        // Whether it is silent is left to the roster, whose changes the planner follows.
+        if host.silent_ms > 0 {
+            host.silent_ms = self.silent_ms().max(1);
         }
         host.starting = used.starting;
         host.stopping = used.stopping;
@@ -238,9 +246,6 @@ impl HostSource for ServiceSource {
             };
             let neighbors = self.neighbors.iter().filter(|(_, service)| runs(service));
             host.neighbors = neighbors.map(|(name, _)| name.clone()).collect();
-        }
-        if host.silent_ms > 0 {
-            host.silent_ms += self.roster_age_ms;
         }
         // This is not in the roster, because failed engines do not mean that a site is cut off.
         if !host.report.driver_error.is_empty() {

@@ -178,12 +178,12 @@ impl HostSource for Witness {
 }
 
 #[test]
-fn a_report_makes_a_pass_look_only_at_the_hosts_of_its_group() {
+fn a_pass_looks_only_at_the_hosts_of_the_groups_that_an_event_concerns() {
     // It is too large for the comparison with a recomputation, which looks at all hosts.
     let (records, hosts) = place_on_hosts(vec![share("a", 1)], 300, 700, 3);
     let roster = Arc::new(Roster::from(hosts));
     let mut planner = ComponentPlanner::default();
-    let mut observed = |reported: ReportChanges| {
+    let mut observed = |roster: &Arc<Roster>, reported: ReportChanges| {
         let witness = Arc::new(Witness::default());
         let input = ComponentInput {
             records: &records,
@@ -195,14 +195,29 @@ fn a_report_makes_a_pass_look_only_at_the_hosts_of_its_group() {
         planner.plan(input, &ServiceLimits::default());
         witness.0.lock().unwrap().clone()
     };
-    assert!((0..10).any(|_| observed(ReportChanges::default()).is_empty()));
+    assert!((0..10).any(|_| observed(&roster, ReportChanges::default()).is_empty()));
     let mut reported = ReportChanges::default();
     reported.instances.insert(records.instances[0].id);
     let group = records
         .instances
         .iter()
         .filter(|other| other.shard == records.instances[0].shard);
-    assert_eq!(observed(reported), group.map(|member| member.host).collect());
+    assert_eq!(
+        observed(&roster, reported),
+        group.map(|member| member.host).collect()
+    );
+
+    let on_first = records.instances.iter().filter(|instance| instance.host == 1);
+    let shards: BTreeSet<u32> = on_first.map(|instance| instance.shard).collect();
+    let neighbors = records
+        .instances
+        .iter()
+        .filter(|other| shards.contains(&other.shard));
+    let neighbors: BTreeSet<u64> = neighbors.map(|member| member.host).collect();
+    let mut silent = Roster::clone(&roster);
+    silent.set_silence(1, 1500);
+    assert_eq!(observed(&Arc::new(silent), ReportChanges::default()), neighbors);
+    assert_eq!(observed(&roster, ReportChanges::default()), neighbors);
 }
 
 #[test]
