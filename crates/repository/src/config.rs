@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use types::limits;
+use types::{PartitionId, limits};
 
 use crate::permit::PermitBounds;
 use crate::repository::local_directory;
@@ -12,6 +12,8 @@ use crate::retention::Retention;
 
 /// S3's minimum size for every part of a multipart upload except the last.
 const PART_BYTES_MIN: usize = 5 * 1024 * 1024;
+/// See [`Config::inline_bytes_of`].
+const META_INLINE_FACTOR: u64 = 8;
 
 /// Settings for a repository and for one node's use of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,6 +76,19 @@ impl Default for Config {
 }
 
 impl Config {
+    /// The inline budget of a partition. That of the meta partition is larger, because it grows with the number of partitions,
+    /// and each set would otherwise wait for the sequential requests that its files need.
+    pub fn inline_bytes_of(&self, partition: PartitionId) -> u64 {
+        let factor = if partition == PartitionId::META {
+            META_INLINE_FACTOR
+        } else {
+            1
+        };
+        self.inline_bytes
+            .saturating_mul(factor)
+            .min(limits::SNAPSHOT_INLINE_BYTES)
+    }
+
     /// Whether the repository is a directory, on a local disk or on a mount that may hang.
     pub fn is_directory(&self) -> bool {
         url::Url::parse(&self.url).is_ok_and(|url| url.scheme() == "file")

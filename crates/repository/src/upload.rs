@@ -156,7 +156,9 @@ impl Repository {
         export_permit: Permit,
         scheduler: &Scheduler,
     ) -> Result<Exported, Error> {
-        let inline_budget = self.config.inline_bytes;
+        let inline_budget = self
+            .config
+            .inline_bytes_of(PartitionId(upload.manifest.partition));
         let read = |bytes| (upload.listener)(Progress::Read(bytes));
         let exported = export(
             &upload.checkpoint,

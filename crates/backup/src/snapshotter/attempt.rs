@@ -194,7 +194,7 @@ async fn freeze_and_verify(
 ) -> io::Result<Frozen> {
     let duty_cycle = &snapshotter.scheduler.duty_cycle;
     let blocking = snapshotter.env.blocking;
-    let inline_bytes = snapshotter.settings.inline_bytes;
+    let inline_bytes = snapshotter.settings.inline_bytes_of(replica.partition());
     let freezing = snapshotter
         .threads
         .run_at_normal_priority(blocking, move || freeze(&core, &replica, inline_bytes));

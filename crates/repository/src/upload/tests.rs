@@ -125,9 +125,10 @@ async fn small_partition_takes_one_request() {
     let scheduler = Scheduler::new(&config(), 0);
     let none: [(&str, Bytes); 0] = [];
     let some = [("CURRENT", noise(1, 16)), ("000001.sst", noise(2, 80))];
-    for files in [&none[..], &some[..]] {
+    let larger = [("STATE", noise(3, 800))];
+    for (partition, files) in [(1, &none[..]), (1, &some[..]), (PartitionId::META.0, &larger[..])] {
         let before = repository.counts().requests;
-        let done = publish(&repository, &upload(1, 5, files), &scheduler)
+        let done = publish(&repository, &upload(partition, 5, files), &scheduler)
             .await
             .expect("published");
         assert_eq!(repository.counts().requests - before, 1);
