@@ -61,16 +61,6 @@ async fn handle(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    if std::env::var_os("TRACE_S3").is_some() {
-        eprintln!(
-            "S3 {} {method} {uri}",
-            std::time::SystemTime::UNIX_EPOCH
-                .elapsed()
-                .unwrap_or_default()
-                .as_millis()
-                % 1000000
-        );
-    }
     tokio::time::sleep(DELAY).await;
     let mut objects = objects.lock();
     let path = uri.path();
@@ -79,9 +69,7 @@ async fn handle(
     match method {
         Method::GET if query.contains_key("list-type") => list(&objects, path, &query).into_response(),
         Method::POST if query.contains_key("delete") => delete(&mut objects, path, &body).into_response(),
-        _ if !query.is_empty() || headers.contains_key(header::RANGE) => {
-            StatusCode::NOT_IMPLEMENTED.into_response()
-        }
+        _ if !query.is_empty() => StatusCode::NOT_IMPLEMENTED.into_response(),
         Method::PUT if headers.contains_key(header::IF_NONE_MATCH) && objects.contains_key(path) => {
             StatusCode::PRECONDITION_FAILED.into_response()
         }
@@ -90,10 +78,34 @@ async fn handle(
             OBJECT_HEADERS.into_response()
         }
         Method::GET | Method::HEAD => match objects.get(path) {
-            Some(object) => (OBJECT_HEADERS, object.clone()).into_response(),
+            Some(object) => (OBJECT_HEADERS, read(object, &headers)).into_response(),
             None => StatusCode::NOT_FOUND.into_response(),
         },
         _ => StatusCode::NOT_IMPLEMENTED.into_response(),
+    }
+}
+
+/// The object, or the part of it that a header such as `Range: bytes=0-99` asks for.
+fn read(object: &Bytes, headers: &HeaderMap) -> Response {
+    let range = headers.get(header::RANGE).and_then(|value| {
+        let (first, last) = value.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+        let end = last
+            .parse()
+            .map_or(object.len(), |last: usize| object.len().min(last + 1));
+        Some(first.parse().ok()?..end)
+    });
+    match range {
+        None => object.clone().into_response(),
+        Some(range) if range.is_empty() => StatusCode::RANGE_NOT_SATISFIABLE.into_response(),
+        Some(range) => {
+            let part = format!("bytes {}-{}/{}", range.start, range.end - 1, object.len());
+            (
+                StatusCode::PARTIAL_CONTENT,
+                [(header::CONTENT_RANGE, part)],
+                object.slice(range),
+            )
+                .into_response()
+        }
     }
 }
 

@@ -233,7 +233,8 @@ impl Fleet {
             namespace: NAMESPACE.to_owned(),
         };
         let mut client = ServicesClient::new(self.channels[0].clone()).max_decoding_message_size(usize::MAX);
-        let view = client.list(request).await?.into_inner().services.pop();
+        let services = client.list(request).await?.into_inner().services;
+        let view = services.into_iter().find(|view| view.name == SERVICE);
         view.and_then(|view| view.service?.status)
             .context("the service is not listed")
     }

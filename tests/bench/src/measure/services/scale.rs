@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_client::{Client, ServiceName};
+use holdfast_client::Client;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
@@ -144,7 +144,6 @@ async fn measure(options: &Options, shards: u32) -> anyhow::Result<Results> {
     let start_time = Duration::from_secs(options.start_seconds.into());
     let plan = fleet.start_update(start_time).await?;
     let admission_p99_ms = fleet.evict().await?.p99_ms();
-    fleet.hosts.set_start_time(Duration::ZERO);
     fleet.pause(plan).await?;
     let resident = fleet.system.pids.iter().map(|pid| process::resident_bytes(*pid));
     let resident: Vec<u64> = resident.collect::<Result<_, _>>()?;
@@ -229,7 +228,10 @@ async fn cpu_ms_per_event(fleet: &Fleet, endpoints: &mut Subscriber, event: Even
 
 /// Kills the service's controller. Returns the seconds until its successor has restarted the instances that failed then.
 async fn time_takeover(fleet: &Fleet, client: &Client, space: u32) -> anyhow::Result<f64> {
-    let view = client.service(&ServiceName::new(NAMESPACE, SERVICE)).await?;
+    let mut services = client.services(NAMESPACE).await?.into_iter();
+    let view = services
+        .find(|view| view.name == SERVICE)
+        .context("the service is not listed")?;
     let partitions = measure::partitions(&fleet.system.endpoints[0]).await?;
     let partition = partitions.iter().find(|partition| partition.id == view.partition);
     let leader = partition.and_then(|partition| (partition.leader_node as usize).checked_sub(1));
