@@ -44,6 +44,8 @@ fn config() -> Config {
     Config {
         part_bytes: 100_000,
         grace_ms: 0,
+        // The tests use the meta partition, whose budget is a multiple of this.
+        inline_bytes: 12 * 1024,
         ..Config::default()
     }
 }

@@ -83,10 +83,28 @@ fn limit_on_hosts_rises_with_the_cluster_version() {
                 crate::record::encode(&stored),
             );
         }
-        assert!(change(&mut replica, host("last", 1, false)).is_ok());
+        // The state hash lacks those records, so `Replica` would reject the result.
+        let commands = [host("last", 1, false), host("surplus", 2, false)].map(|change| {
+            let change = Some(change);
+            command(Space::PARTITION, Body::Meta(Box::new(MetaCommand { change })))
+        });
+        let batch = crate::Batch {
+            format: crate::command::BATCH_FORMAT,
+            commands: commands.into(),
+            ..crate::Batch::default()
+        };
+        let position = crate::LogPosition {
+            term: 1,
+            index: replica.index + 1,
+        };
+        let outcome = replica
+            .machine
+            .apply(&replica.view, position, &batch)
+            .expect("memory never fails");
+        let results = outcome.replies.iter().filter_map(|reply| reply.result.as_ref());
         assert_eq!(
-            change(&mut replica, host("surplus", 2, false)),
-            Err(RefusalKind::LimitReached)
+            Vec::from_iter(results.map(refusal_of)),
+            [None, Some(RefusalKind::LimitReached)]
         );
     }
 }
