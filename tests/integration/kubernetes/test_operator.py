@@ -111,7 +111,7 @@ class OperatorTest(InstalledTest):
         self.sandbox.output("service", "backup", "create", "shop/db", "--wait")
 
         def connect_writer():
-            # Nothing closes a connection to a Pod that is cut off. The failover benchmarks have this limit too.
+            # Nothing closes a connection to a cut-off Pod. The failover benchmarks have this limit too.
             client = connect()
             client.timeout_s = 10
             return client
