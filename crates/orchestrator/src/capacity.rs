@@ -24,7 +24,7 @@ pub(crate) fn is_unplaceable(instance: &Instance) -> bool {
 /// has had a host also keeps a text during its backoff, and while it waits for its volume.
 fn has_unplaceable_text(instance: &Instance) -> bool {
     let text = &instance.text;
-    if instance.host == 0 {
+    if instance.assigned_host().is_none() {
         !text.is_empty() && !text.starts_with("waiting for ")
     } else {
         text.starts_with("no host ")

@@ -237,7 +237,7 @@ impl Scheduler {
         if wait.is_some() && (cache.has_components() || cache.accepted.is_some()) {
             self.caches.insert(service, cache);
         } else {
-            self.services.hosts.drop_news(service);
+            self.services.hosts.stop_tracking(service);
         }
         let next = wait.map(|wait| Instant::now() + wait.min(RESYNC_INTERVAL));
         self.queue.finish(service, next);

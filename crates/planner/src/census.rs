@@ -76,7 +76,7 @@ sum_struct! {
         pub(crate) serving: usize,
         pub(crate) serving_since_ms: Greatest<u64>,
         pub(crate) leaving: usize,
-        /// Sound, and on its way to being ready or stopped.
+        /// Sound, and starting or stopping.
         pub(crate) in_flight: usize,
         /// When a sound instance last changed its state.
         pub(crate) active_ms: Greatest<u64>,
@@ -306,7 +306,7 @@ impl Basis {
     }
 }
 
-/// Whether an instance is on its way to being ready or stopped.
+/// Whether an instance is starting or stopping.
 fn is_in_flight(instance: &Instance) -> bool {
     use InstanceState::*;
     match instance.state() {

@@ -120,7 +120,11 @@ fn check_jobs(
             counted.finished
         )
     });
-    for instance in all.instances.iter().filter(|instance| instance.job != 0) {
+    for instance in all
+        .instances
+        .iter()
+        .filter(|instance| instance.claimed_job().is_some())
+    {
         let job = jobs.iter().find(|job| job.id == instance.job);
         let has = job.is_some_and(|job| job.state() == JobState::Claimed && job.instance == instance.id);
         violations.require(has, || {

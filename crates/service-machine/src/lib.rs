@@ -22,6 +22,7 @@ pub mod drill;
 mod extension;
 pub mod group;
 pub mod guard;
+mod instance;
 mod invariant;
 pub mod job;
 pub mod load;

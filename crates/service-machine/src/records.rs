@@ -6,9 +6,8 @@ use super::change::ChangePlan;
 use super::group::{Group, GroupId};
 use super::guard::GuardState;
 use super::load::Load;
-use super::record::{Endpoint, Instance, InstanceIntent, Rollout, Service, Status, Version};
+use super::record::{Instance, Rollout, Service, Status, Version};
 use super::spec::{Mode, Spec};
-use super::state::{Cause, InstanceState};
 use super::volume::Volume;
 
 /// The records of a service that the planner works from.
@@ -121,122 +120,6 @@ impl Rollout {
     /// Whether an instance is one of the rollout's new instances.
     pub fn includes(&self, instance: &Instance) -> bool {
         self.to == instance.version && self.restarts == instance.restarts
-    }
-}
-
-impl Instance {
-    /// Whether the instance counts towards the desired number and holds its ordinal exclusively.
-    pub fn holds_ordinal(&self) -> bool {
-        let is_replaced = match self.state() {
-            InstanceState::Lost => !self.pinned,
-            state => state == InstanceState::Quarantined,
-        };
-        self.intent() != InstanceIntent::Gone && !is_replaced
-    }
-
-    /// Whether it is ready, is not about to go offline, and its host is not known to be unreachable.
-    pub fn is_serving(&self) -> bool {
-        self.state() == InstanceState::Ready
-            && self.intent() != InstanceIntent::Offline
-            && self.unreachable_since_ms == 0
-    }
-
-    /// Whether its host may have a process for it.
-    pub fn may_run(&self) -> bool {
-        self.state().should_run() || self.state() == InstanceState::Terminating
-    }
-
-    /// Whether it has exited, and its agent starts it again after a backoff.
-    pub fn is_backing_off(&self) -> bool {
-        self.state() == InstanceState::Provisioning && self.cause() == Cause::Exited
-    }
-
-    /// Whether it has been given another version without a restart, which is not in effect yet.
-    pub fn is_reloading(&self) -> bool {
-        self.reloading_since_ms != 0
-    }
-
-    /// Whether its host was lost while stopping it. Such an instance keeps the cause of that stop, which remains in
-    /// effect.
-    pub fn is_lost_while_stopping(&self) -> bool {
-        self.state() == InstanceState::Lost && !matches!(self.cause(), Cause::None | Cause::HostLost)
-    }
-
-    /// The host that a rebalance has chosen for it or for its replacement.
-    pub fn destination_host(&self) -> Option<u64> {
-        Some(self.destination).filter(|host| *host != 0)
-    }
-
-    /// Its host, unless it has never had one.
-    pub fn assigned_host(&self) -> Option<u64> {
-        Some(self.host).filter(|host| *host != 0)
-    }
-
-    /// The instance's group. Its component is empty in a service without components.
-    pub fn group_id(&self) -> GroupId {
-        GroupId {
-            component: self.component.clone(),
-            shard: self.shard,
-        }
-    }
-
-    /// Whether one of the hooks that run once per instance has succeeded.
-    pub fn has_completed(&self, hook: &str) -> bool {
-        self.completed_hooks.iter().any(|completed| completed == hook)
-    }
-
-    /// Whether the record has a field that controllers before [`types::epoch::VOLUMES_SINCE`] would drop.
-    pub fn has_newer_fields(&self) -> bool {
-        (self.volume != 0 || self.pinned || self.moving || self.shard != 0)
-            || (!self.component.is_empty() || !self.role.is_empty() || !self.completed_hooks.is_empty())
-    }
-
-    /// The instance's endpoint, or `None` if load balancers should not see it. `status` and `spec` are
-    /// those of its group, if it has one.
-    pub fn endpoint(&self, status: &Status, spec: &Spec) -> Option<Endpoint> {
-        let draining = match self.state() {
-            InstanceState::Ready => false,
-            InstanceState::Draining => true,
-            InstanceState::NotReady | InstanceState::Lost if self.presumed_ready => false,
-            _ => return None,
-        };
-        if !status.routes_to(self) {
-            return None;
-        }
-        let port = match spec.traffic.port.as_str() {
-            "" => spec.launch.ports.first()?.name.as_str(),
-            name => name,
-        };
-        let canary = status
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.canary_weight != 0);
-        let weight = canary.map(|rollout| {
-            if rollout.includes(self) {
-                rollout.canary_weight
-            } else {
-                rollout.stable_weight
-            }
-        });
-        let grouped = Some(self).filter(|_| !self.component.is_empty() || !spec.traffic.listeners.is_empty());
-        Some(Endpoint {
-            instance: self.id,
-            incarnation: self.incarnation,
-            address: self.addresses.get(port)?.clone(),
-            zone: self.zone.clone(),
-            version: self.version,
-            draining,
-            // During its host's grace period it keeps its share of the traffic.
-            unknown: self.presumed_ready && self.state() != InstanceState::Ready,
-            weight: weight.unwrap_or(spec.traffic.weight),
-            component: self.component.clone(),
-            shard: self.shard,
-            role: self.role.clone(),
-            ordinal: grouped.map_or(0, |instance| instance.ordinal),
-            addresses: grouped
-                .map(|instance| instance.addresses.clone())
-                .unwrap_or_default(),
-        })
     }
 }
 

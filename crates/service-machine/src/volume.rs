@@ -103,15 +103,15 @@ impl Volume {
 impl Instance {
     /// The volume that the instance uses; `None` until it has a host.
     pub fn volume_id(&self) -> Option<VolumeId> {
-        (self.host != 0).then_some(VolumeId {
-            host: self.host,
-            directory: if self.volume == 0 { self.id } else { self.volume },
+        Some(VolumeId {
+            host: self.assigned_host()?,
+            directory: self.inherited_directory().unwrap_or(self.id),
         })
     }
 
     /// Whether the instance is stateful and its volume may hold data.
     pub fn has_pinned_data(&self) -> bool {
-        self.pinned && (self.has_run || self.volume != 0)
+        self.pinned && (self.has_run || self.inherited_directory().is_some())
     }
 
     /// Whether removing the instance would abandon the only copy of its data. `spec` is that of its component,

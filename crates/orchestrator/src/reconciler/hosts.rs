@@ -34,7 +34,7 @@ use service_machine::policy::KUBERNETES_DRIVER;
 use tokio::time::Instant;
 
 pub use connection::{HostConnection, PendingSession};
-pub use index::HostNews;
+pub use index::HostChanges;
 use index::ReportIndex;
 pub use occupancy::Occupancy;
 pub use report::wire_action;
@@ -195,9 +195,10 @@ impl Hosts {
             };
             let reported = report.positions.len() + report.instances.len();
             let changed = known.update(report);
-            if let Some(news) = index.news.get_mut(&space) {
-                news.reported.instances.extend(&changed);
-                news.reported
+            if let Some(changes) = index.changes.get_mut(&space) {
+                changes.reported.instances.extend(&changed);
+                changes
+                    .reported
                     .advanced
                     .extend((reported > changed.len()).then_some(host));
             }
@@ -278,13 +279,13 @@ impl Hosts {
 
     /// Returns what has happened since the last call for this service, and collects that from now on. Call it before
     /// reading the reports, so that no change is missed.
-    pub fn take_news(&self, service: u32) -> HostNews {
-        std::mem::take(self.index.lock().news.entry(service).or_default())
+    pub fn take_changes(&self, service: u32) -> HostChanges {
+        std::mem::take(self.index.lock().changes.entry(service).or_default())
     }
 
-    /// Stops collecting news for a service.
-    pub fn drop_news(&self, service: u32) {
-        self.index.lock().news.remove(&service);
+    /// Stops collecting changes for a service.
+    pub fn stop_tracking(&self, service: u32) {
+        self.index.lock().changes.remove(&service);
     }
 
     /// Returns the hello of a host that is or was connected to this controller.

@@ -368,12 +368,12 @@ impl ReconcilePass<'_> {
         let now_ms = self.clock_ms();
         let wall_ms = self.core.env().clock.wall_ms();
         let limits = self.limits();
-        let news = state.hosts.take_news(space.id.0);
+        let changes = state.hosts.take_changes(space.id.0);
         let hosts = state
             .hosts
             .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
-            let targets = cache.take_targets(&state.hosts, &space, news.arrived, limits);
+            let targets = cache.take_targets(&state.hosts, &space, changes.arrived, limits);
             let records = &cache.records;
             let restarts_locally = limits.features.local_restarts;
             assignments::send(
@@ -387,7 +387,7 @@ impl ReconcilePass<'_> {
             let input = ComponentInput {
                 records,
                 hosts,
-                reported: news.reported,
+                reported: changes.reported,
                 now_ms,
                 wall_ms,
             };

@@ -98,9 +98,9 @@ impl Service {
         let (records, run) = self.find_run(&space, request.run).await?;
         let cancel = Change::Cancel(Cancel { operation: run.id });
         self.write_in(&space, cancel, None).await?;
-        let silent = records
-            .instance(run.instance)
-            .filter(|instance| instance.state() == InstanceState::Lost || instance.unreachable_since_ms != 0);
+        let silent = records.instance(run.instance).filter(|instance| {
+            instance.state() == InstanceState::Lost || instance.unreachable_since().is_some()
+        });
         if let Some(instance) = silent.filter(|_| request.confirm_stopped) {
             let remove = SetInstanceIntent {
                 instance: instance.id,

@@ -289,8 +289,8 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    /// Whether `part` would make a primary wait for acknowledgements that no replica can give yet. The group takes its new
-    /// size meanwhile.
+    /// Whether `part` would make a primary wait for acknowledgements that no replica can give yet. The group is resized
+    /// first.
     fn awaits_first_replica(&self, group: &Group, part: &Spec) -> bool {
         let acks = |part: &Spec| {
             let roles = part.roles.as_ref()?;

@@ -57,7 +57,7 @@ pub(super) fn against_recomputation(
             fresh.changes.holds(Some(group), false)
         );
     }
-    // These depend on reports, and the next pass is told of one that has just arrived.
+    // These depend on reports, and one that has just arrived counts as a change only in the next pass.
     let is_same = pass.gates == fresh.gates && occupancy.matches(all, spec, hosts);
     assert!(
         is_same || hosts.has_newer_reports(),

@@ -85,7 +85,7 @@ pub(super) fn assign_templates(context: &Context<'_>, draft: &mut Draft<'_>) {
 /// The site in which a surge instance must start, because a wave has selected the instance that it replaces by that site.
 pub(super) fn bound_site<'i>(context: &Context<'_>, instance: &'i Instance) -> Option<&'i str> {
     let is_bound = context.holds.is_by_site
-        && instance.host == 0
+        && instance.assigned_host().is_none()
         && !instance.site.is_empty()
         && is_exposed(context, instance);
     is_bound.then_some(&instance.site)

@@ -46,7 +46,6 @@ pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64
     }
     let state = instance.state();
     let host = instance.host;
-    let unreachable_since_ms = instance.unreachable_since_ms;
     if context
         .input
         .hosts
@@ -57,18 +56,11 @@ pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64
     }
     let now_ms = context.input.now_ms.max(1);
     let is_known = context.input.hosts.contains_key(&host);
-    let unreachable_since_ms = match (context.is_reachable(host), unreachable_since_ms) {
-        (true, _) => 0,
-        (false, 0) => now_ms,
-        (false, since_ms) => since_ms,
-    };
-    draft
-        .instances
-        .entry(id)
-        .and_modify(|instance| instance.unreachable_since_ms = unreachable_since_ms);
-    if unreachable_since_ms == 0 || state == InstanceState::Lost || !may_run {
+    let since = (!context.is_reachable(host)).then(|| instance.unreachable_since().unwrap_or(now_ms));
+    draft.edit(id, |instance| instance.unreachable_since_ms = since.unwrap_or(0));
+    let Some(unreachable_since_ms) = since.filter(|_| may_run && state != InstanceState::Lost) else {
         return;
-    }
+    };
     if !is_known || draft.has_elapsed(unreachable_since_ms, context.spec.placement.host_grace_ms) {
         let text = match context.driver_error(host) {
             Some(error) => error,

@@ -212,12 +212,15 @@ fn keep_host(
 ) -> Option<HostChoice> {
     let instance = constraints.instance;
     let launch = &constraints.launch;
-    let is_bound = instance.has_pinned_data() || (instance.incarnation == 0 && instance.volume != 0);
+    let is_bound =
+        instance.has_pinned_data() || (instance.incarnation == 0 && instance.inherited_directory().is_some());
     let previous = context.input.hosts.get(&instance.host);
     let previous = previous.filter(|_| instance.incarnation > 0 || is_bound);
     let is_reusable = |host: &ObservedHost| {
         if is_bound {
-            host.is_reachable() && !host.is_too_old_for(launch) && (!host.legacy || instance.volume == 0)
+            host.is_reachable()
+                && !host.is_too_old_for(launch)
+                && (!host.legacy || instance.inherited_directory().is_none())
         } else {
             // The previous host checks capacity itself, because its last report may still count this instance.
             let reserved = capacity.reserved.get(&instance.host).cloned().unwrap_or_default();

@@ -75,7 +75,7 @@ fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
     // A primary that is out of touch may come back with less data than the replicas have.
     let primary = draft.instances.get(&draft.group.replication.primary);
     let has_source = primary.is_none_or(|primary| context.is_reachable(primary.host));
-    for id in draft.ids(|instance| instance.holds_ordinal() && instance.unreachable_since_ms != 0) {
+    for id in draft.ids(|instance| instance.holds_ordinal() && instance.unreachable_since().is_some()) {
         let instance = draft.instances[&id].clone();
         let never_ran = !instance.has_pinned_data() && instance.state() == InstanceState::Lost;
         let may_replace = instance.intent() == InstanceIntent::Same
@@ -163,7 +163,8 @@ fn move_stateless(context: &Context<'_>, draft: &mut Draft<'_>, desired: usize) 
     }
     if has_host_for(context, draft, &instance, |id, _| id == destination) {
         draft.edit(instance.id, |moved| {
-            (moved.moving, moved.destination) = (true, destination)
+            moved.moving = true;
+            moved.destination = destination;
         })
     } else {
         wait_for_host(context, draft, &instance, Some(destination))

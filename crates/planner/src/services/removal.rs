@@ -71,7 +71,7 @@ pub(super) fn removal_order(
             unique_ordinal: Reverse(if is_unique { instance.ordinal } else { 0 }),
             may_stay: offline.binary_search(id).is_err(),
             state: scale_down_rank(state),
-            has_job: instance.job != 0,
+            has_job: instance.claimed_job().is_some(),
             is_wanted_template: shed.binary_search(id).is_err() && !exposure::is_abandoned(context, instance),
             is_current: context.is_current(instance),
             site: Reverse(site),

@@ -190,7 +190,8 @@ fn stays_on(instance: &Instance, host: &ObservedHost) -> bool {
 /// Whether a stateless instance is lost only because its site is cut off, and may still be running.
 pub(crate) fn is_awaited(instance: &Instance, host: &ObservedHost) -> bool {
     let report = host.report.instances.get(&instance.id);
-    let is_known_to_stop = instance.stopped_by_ms != 0 || report.is_some_and(|report| report.host_stopping);
+    let is_known_to_stop =
+        instance.stopped_by().is_some() || report.is_some_and(|report| report.host_stopping);
     instance.state() == InstanceState::Lost
         && !is_known_to_stop
         && !instance.pinned
@@ -415,7 +416,8 @@ pub(super) fn release_bound_instances(context: &Context<'_>, draft: &mut Draft<'
         let host = context.input.hosts.get(&instance.host);
         let has_no_host = host.is_none_or(|host| host.draining || (host.unreachable && !host.is_cut_off()));
         let is_waiting = instance.state() == InstanceState::Pending && !instance.text.is_empty();
-        let is_plain = instance.volume == 0 && context.spec.overrides_for(instance.ordinal).next().is_none();
+        let is_plain = instance.inherited_directory().is_none()
+            && context.spec.overrides_for(instance.ordinal).next().is_none();
         has_no_host
             && is_waiting
             && is_plain

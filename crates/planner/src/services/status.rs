@@ -138,7 +138,7 @@ fn problem_of(instance: &Instance) -> Option<ReasonKind> {
         Ready => None,
         _ if !(is_blocked || has_failed || is_awaited) => None,
         Lost => Some(ReasonKind::HostUnreachable),
-        Pending if instance.unreachable_since_ms != 0 && instance.has_pinned_data() => {
+        Pending if instance.unreachable_since().is_some() && instance.has_pinned_data() => {
             Some(ReasonKind::HostUnreachable)
         }
         Pending if instance.unplaceable => Some(ReasonKind::NoCapacity),

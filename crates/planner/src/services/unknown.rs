@@ -60,7 +60,7 @@ pub(super) fn end_presumptions(context: &Context<'_>, draft: &mut Draft<'_>) {
         let instance = &draft.instances[&id];
         let holds = matches!(instance.state(), InstanceState::NotReady | InstanceState::Lost)
             && instance.intent() == InstanceIntent::Same
-            && instance.stopped_by_ms == 0
+            && instance.stopped_by().is_none()
             && !is_complete
             && context.input.hosts.contains_key(&instance.host)
             && !is_contradicted(context, draft, instance)
@@ -98,23 +98,20 @@ fn has_its_role(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
 /// Records by when each lost instance with a lease has stopped. No lease is granted once its loss is committed, so the time
 /// counts from a later pass than the one that decides it.
 pub(super) fn time_leases(context: &Context<'_>, draft: &mut Draft<'_>) {
-    for id in draft.ids(|instance| instance.state() == InstanceState::Lost || instance.stopped_by_ms != 0) {
+    for id in draft.ids(|instance| instance.state() == InstanceState::Lost || instance.stopped_by().is_some())
+    {
         let instance = &draft.instances[&id];
         let launch = context.launch_of(instance);
         let is_lost = instance.state() == InstanceState::Lost && !draft.has_transitioned(id);
-        let stopped_by_ms = match launch.on_disconnect.filter(|_| is_lost) {
-            Some(lease) if instance.stopped_by_ms == 0 => {
-                let duration_ms = lease.stop_after_ms.saturating_add(launch.stop_grace_ms);
-                let margin_ms = LEASE_MARGIN_MS + duration_ms / CLOCK_DRIFT;
-                context
-                    .input
-                    .now_ms
-                    .saturating_add(duration_ms)
-                    .saturating_add(margin_ms)
-            }
-            Some(_) => instance.stopped_by_ms,
-            None => 0,
-        };
+        let lease = launch.on_disconnect.filter(|_| is_lost);
+        let stopped_by_ms = lease.map_or(0, |lease| {
+            let duration_ms = lease.stop_after_ms.saturating_add(launch.stop_grace_ms);
+            let margin_ms = LEASE_MARGIN_MS + duration_ms / CLOCK_DRIFT;
+            let expiry_ms = context.input.now_ms.saturating_add(duration_ms);
+            instance
+                .stopped_by()
+                .unwrap_or(expiry_ms.saturating_add(margin_ms))
+        });
         draft.edit(id, |lost| lost.stopped_by_ms = stopped_by_ms);
         // Schedules the pass that can start its replacement.
         draft.has_elapsed(stopped_by_ms, 0);
@@ -125,5 +122,7 @@ pub(super) fn time_leases(context: &Context<'_>, draft: &mut Draft<'_>) {
 pub(super) fn may_hold_lease(context: &Context<'_>, instance: &Instance) -> bool {
     instance.may_run()
         && context.launch_of(instance).on_disconnect.is_some()
-        && !(1..=context.input.now_ms).contains(&instance.stopped_by_ms)
+        && instance
+            .stopped_by()
+            .is_none_or(|at_ms| at_ms > context.input.now_ms)
 }

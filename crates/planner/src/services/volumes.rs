@@ -32,7 +32,7 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
         .map_or(service.desired() == Desired::Deleted, |directive| {
             directive.erases
         });
-    let may_have_data = instance.has_run || instance.volume != 0;
+    let may_have_data = instance.has_run || instance.inherited_directory().is_some();
     let is_recorded = if erases {
         host.is_reachable() && !host.legacy
     } else {

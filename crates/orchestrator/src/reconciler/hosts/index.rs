@@ -6,7 +6,7 @@ use planner::services::{HostReport, ReportChanges};
 
 /// What has happened on the hosts since a service's previous pass.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HostNews {
+pub struct HostChanges {
     /// How their reports have changed.
     pub reported: ReportChanges,
     /// The hosts that have connected, or have begun to report on the service, and so may lack its assignment.
@@ -22,8 +22,8 @@ pub(super) struct ReportIndex {
     retaining: BTreeSet<(u32, u64)>,
     /// The hosts that have fallen silent or have been heard again, and whose entry in the roster does not show that yet.
     pub(super) silence_changes: BTreeSet<u64>,
-    /// For the services that follow the news. Each set is bounded by the service's instances or by the hosts.
-    pub(super) news: BTreeMap<u32, HostNews>,
+    /// For the services that track changes. Each set is bounded by the service's instances or by the hosts.
+    pub(super) changes: BTreeMap<u32, HostChanges>,
 }
 
 impl ReportIndex {
@@ -48,17 +48,18 @@ impl ReportIndex {
             directories.any(|directory| directory.retained),
         );
         set(&mut self.reporting, new.is_some());
-        if let Some(news) = self.news.get_mut(&service) {
+        if let Some(changes) = self.changes.get_mut(&service) {
             let empty = HostReport::default();
-            news.reported
+            changes
+                .reported
                 .compare(host, old.unwrap_or(&empty), new.unwrap_or(&empty));
-            news.arrived.extend(old.is_none().then_some(host));
+            changes.arrived.extend(old.is_none().then_some(host));
         }
     }
 
     pub(super) fn connect(&mut self, host: u64) {
-        for news in self.news.values_mut() {
-            news.arrived.insert(host);
+        for changes in self.changes.values_mut() {
+            changes.arrived.insert(host);
         }
     }
 

@@ -261,20 +261,20 @@ async fn shared_roster_follows_connections_and_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn news_names_each_report_that_has_changed_even_if_it_has_changed_back() {
+async fn changes_name_each_report_that_has_changed_even_if_it_has_changed_back() {
     let hosts = Hosts::default();
-    hosts.take_news(5);
+    hosts.take_changes(5);
     hosts.connect(1, v1::HostHello::default());
     let ready = status_report(5, &[(1, true), (2, true)]);
     hosts.record_report(1, ready.clone());
-    assert_eq!(hosts.take_news(5).arrived, BTreeSet::from([1]));
+    assert_eq!(hosts.take_changes(5).arrived, BTreeSet::from([1]));
     hosts.record_report(1, status_report(5, &[(1, true), (2, false)]));
     hosts.record_report(1, ready);
     hosts.record_report(1, status_report(6, &[(3, true)]));
-    assert_eq!(hosts.take_news(5).reported.instances, BTreeSet::from([2]));
-    assert_eq!(hosts.take_news(5), HostNews::default());
+    assert_eq!(hosts.take_changes(5).reported.instances, BTreeSet::from([2]));
+    assert_eq!(hosts.take_changes(5), HostChanges::default());
     // A new connection clears the reports.
     hosts.connect(1, v1::HostHello::default());
-    assert_eq!(hosts.take_news(5).reported.instances, BTreeSet::from([1, 2]));
+    assert_eq!(hosts.take_changes(5).reported.instances, BTreeSet::from([1, 2]));
     assert!(hosts.hosts_with(5).is_empty());
 }

@@ -266,7 +266,7 @@ impl HostSource for ServiceSource {
 
     fn has_newer_reports(&self) -> bool {
         let index = self.hosts.index.lock();
-        let news = index.news.get(&self.service).map(|news| &news.reported);
-        news.is_some_and(|reported| !reported.instances.is_empty() || !reported.hosts.is_empty())
+        let changes = index.changes.get(&self.service).map(|changes| &changes.reported);
+        changes.is_some_and(|reported| !reported.instances.is_empty() || !reported.hosts.is_empty())
     }
 }

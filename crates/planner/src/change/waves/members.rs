@@ -251,7 +251,7 @@ impl<'a> Member<'a> {
         } else if member.has_started() {
             member.priority = Priority::Started;
         } else if priority != Priority::Exposed
-            && (instance.intent() == InstanceIntent::Offline || instance.unreachable_since_ms != 0)
+            && (instance.intent() == InstanceIntent::Offline || instance.unreachable_since().is_some())
         {
             member.priority = Priority::Absent;
         }

@@ -1,6 +1,6 @@
 //! A limited number of places, which go to the best claims.
 //!
-//! A wave of a given size, a canary and `max_shards` all take the first so many of some order. That is the only way in which
+//! A wave of a given size, a canary and `max_shards` all take the first N shards in some order. That is the only way in which
 //! the shards of a component compete, so a change in one affects just those that gain or lose a place by it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -88,8 +88,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         "The service of `fleet`, with {INSTANCES_PER_HOST} instances on each simulated host. Every host has a connection to \
          each controller, and every instance reports a new replication position each second. Placing lasts from `apply` \
          until all instances are ready. The CPU time of an event is that of all controllers for {EVENTS} of them, \
-         {EVENTS_PER_SECOND} per second, until their instances are ready again, less the idle use; positions stand still \
-         meanwhile. A failover lasts from the report that a primary has exited until an endpoint subscriber receives its \
+         {EVENTS_PER_SECOND} per second, until their instances are ready again, less the idle use; positions do not advance \
+         during that time. A failover lasts from the report that a primary has exited until an endpoint subscriber receives its \
          successor, and is compared with a service of one shard on the same hosts. Admissions are timed as in `fleet`, \
          but while an update is running. Memory is the resident size of the largest controller after that. Last, the \
          service's controller is killed as {FAILURES_AT_KILL} instances fail, and the time runs until all have been \
