@@ -265,7 +265,8 @@ fn run_stages(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permit
     exposure::assign_templates(context, draft);
     place::place(context, draft);
     lifecycle::run_hooks(context, draft, permits);
-    upgrade::explain(context, draft);
+    let upgrading = upgrade::explain(context, draft);
+    draft.blocked = draft.blocked.take().or(upgrading);
     count::delete_finished(context, draft);
     election::label_roles(context, draft);
     canary::share_canary_traffic(context, draft);

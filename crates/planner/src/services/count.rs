@@ -10,6 +10,7 @@ use super::{
     Context, Draft, Goal, ObservedHost, Permits, disruption, exposure, lifecycle, permits, relocate, sites,
     unknown, volumes,
 };
+use crate::reason::Reason;
 
 /// Deletes the records of removed instances that are known not to be running, and of lost instances whose
 /// host has been removed. An instance that may still be running is kept.
@@ -267,8 +268,8 @@ fn add(context: &Context<'_>, draft: &mut Draft<'_>, count: usize, version: u64,
         let replaced = moved.pop();
         let destination = replaced.map_or(0, |id| draft.instances[&id].destination);
         let preferred = context.input.hosts.get(&destination).map(ObservedHost::site_name);
-        let Some(ordinal) = sites::choose_ordinal(context, draft, &mut choice, preferred.or(Some(site)))
-        else {
+        let Some(ordinal) = sites::choose_ordinal(context, &mut choice, preferred.or(Some(site))) else {
+            draft.blocked.get_or_insert(Reason::SitesFull);
             return;
         };
         let mut new = Instance {

@@ -120,16 +120,26 @@ pub(super) fn may_disrupt(
     id: u64,
 ) -> bool {
     let instance = draft.instances[&id].clone();
-    if matches!(context.goal, Goal::Run(_)) && is_protected(context, draft, &instance) {
-        return false;
+    match protection(context, draft, &instance) {
+        Some(Protection::Maintenance) => {
+            draft
+                .blocked
+                .get_or_insert(Reason::Maintenance(instance_name(&instance)));
+            return false;
+        }
+        Some(Protection::LastPrimary) => return false,
+        None => {}
     }
     // A failover can still choose a member that has been expelled.
     let has_left = instance.has_completed(hook::MEMBER_LEAVE) && draft.group.replication.primary != id;
     let action = permits::stop_action(context, &instance);
     let is_safe = match context.goal {
         Goal::Run(desired) if context.spec.is_replicated() && !has_left => {
-            is_dispensable(context, draft, &instance, desired)
-                && hand_over_if_permitted(context, draft, permits, &instance, action)
+            let need = need_for(context, draft, &instance, desired);
+            if need == Need::UntilOperatorActs {
+                keep_indispensable(context, draft, id);
+            }
+            need == Need::Dispensable && hand_over_if_permitted(context, draft, permits, &instance, action)
         }
         _ => true,
     };
@@ -155,22 +165,38 @@ pub(super) fn may_disrupt(
     may_stop
 }
 
-/// Whether the instance must keep running whatever the others do: during maintenance, or as a last primary that is leaving.
-fn is_protected(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) -> bool {
-    let is_primary = draft.group.replication.primary == instance.id;
-    if context.is_in_maintenance() && (is_primary || instance.intent() != InstanceIntent::Offline) {
-        draft
-            .blocked
-            .get_or_insert(Reason::Maintenance(instance_name(instance)));
-        return true;
-    }
-    instance.intent() == InstanceIntent::Gone
-        && draft.group.replication.phase() == RolePhase::Fencing
-        && election::must_hand_over(draft, instance)
+/// Why an instance must keep running whatever the others do.
+enum Protection {
+    Maintenance,
+    /// It is leaving, and nobody has taken over its role.
+    LastPrimary,
 }
 
-/// Whether the group has enough healthy copies without this instance.
-fn is_dispensable(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance, desired: usize) -> bool {
+fn protection(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<Protection> {
+    if !matches!(context.goal, Goal::Run(_)) {
+        return None;
+    }
+    let is_primary = draft.group.replication.primary == instance.id;
+    if context.is_in_maintenance() && (is_primary || instance.intent() != InstanceIntent::Offline) {
+        return Some(Protection::Maintenance);
+    }
+    let is_last_primary = instance.intent() == InstanceIntent::Gone
+        && draft.group.replication.phase() == RolePhase::Fencing
+        && election::must_hand_over(draft, instance);
+    is_last_primary.then_some(Protection::LastPrimary)
+}
+
+/// How long a group needs an instance's copy of the data.
+#[derive(PartialEq, Eq)]
+enum Need {
+    /// It has enough healthy copies without it.
+    Dispensable,
+    UntilOthersAreHealthy,
+    /// Too many of the others have been put offline.
+    UntilOperatorActs,
+}
+
+fn need_for(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance, desired: usize) -> Need {
     let replication = &draft.group.replication;
     let is_ready = instance.state() == InstanceState::Ready;
     let has_copy = is_ready
@@ -179,7 +205,7 @@ fn is_dispensable(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Insta
             .member(instance.id)
             .is_some_and(|member| member.in_sync);
     if !has_copy || (!is_ready && draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)) {
-        return true;
+        return Need::Dispensable;
     }
     let others = draft
         .holders()
@@ -197,16 +223,22 @@ fn is_dispensable(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Insta
         && healthy < needed
         && desired >= needed + usize::from(instance.holds_ordinal() || waiting > 0)
     {
-        if expected < desired {
-            keep_indispensable(context, draft, instance.id);
-        }
-        return false;
+        return if expected < desired {
+            Need::UntilOperatorActs
+        } else {
+            Need::UntilOthersAreHealthy
+        };
     }
-    match instance.intent() {
+    let has_enough = match instance.intent() {
         InstanceIntent::Offline => true,
         InstanceIntent::Same => context.spec.roles.is_none() || healthy + 1 >= expected,
         // A replacement without a host may be waiting for this instance's port or capacity.
         InstanceIntent::Gone => healthy + waiting >= expected && (healthy > 0 || expected == 0),
+    };
+    if has_enough {
+        Need::Dispensable
+    } else {
+        Need::UntilOthersAreHealthy
     }
 }
 

@@ -324,12 +324,19 @@ fn advance_election(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles)
         RolePhase::Promoting | RolePhase::Demoting if is_forced => {
             begin_failover(context, draft, "an operator is forcing another primary")
         }
-        phase => match failover::primary_failure(context, draft, roles) {
-            Some(reason) => begin_failover(context, draft, &reason),
-            None if phase == RolePhase::Demoting => switchover::finish_switchover(context, draft),
-            None if phase == RolePhase::Serving => members::update_members(context, draft, roles),
-            None => {}
-        },
+        phase => {
+            let diagnosis = failover::diagnose(context, draft, roles);
+            let replication = &mut draft.group.replication;
+            replication.checks_primary = diagnosis.checks_primary;
+            replication.waiting_since_ms = diagnosis.waiting_since_ms;
+            replication.retry_ms = diagnosis.retry_ms;
+            match diagnosis.failure {
+                Some(reason) => begin_failover(context, draft, reason),
+                None if phase == RolePhase::Demoting => switchover::finish_switchover(context, draft),
+                None if phase == RolePhase::Serving => members::update_members(context, draft, roles),
+                None => {}
+            }
+        }
     }
 }
 

@@ -349,21 +349,16 @@ pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &mut Draft<'_>) -
 }
 
 /// Takes the lowest free ordinal, with ranges that of the site that is next. `preferred` is a site that the
-/// instance prefers.
+/// instance prefers. Returns `None` if all sites are full.
 pub(super) fn choose_ordinal(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
     choice: &mut OrdinalChoice<'_>,
     preferred: Option<&str>,
 ) -> Option<u32> {
     let index = if context.root.has_ordinal_ranges() {
-        choose_site(context, choice, preferred).map(|(index, _)| index)
+        choose_site(context, choice, preferred)?.index
     } else {
-        choice.advance(0, 0, u32::MAX).then_some(0)
-    };
-    let Some(index) = index else {
-        draft.blocked.get_or_insert(Reason::SitesFull);
-        return None;
+        choice.advance(0, 0, u32::MAX).then_some(0)?
     };
     let ordinal = u32::try_from(choice.next[index]).ok()?;
     choice.taken.insert(ordinal);
@@ -377,12 +372,24 @@ pub(super) fn choose_ordinal(
     Some(ordinal)
 }
 
-/// Returns the index of the site for the next instance, and whether it could be placed there now.
+/// The site with the lowest rank gets the next instance.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SiteRank {
+    /// Whether the instance could not be placed there now.
+    is_closed: bool,
+    is_not_preferred: bool,
+    /// The group's instances there, if it is spread over sites.
+    group_instances: Option<usize>,
+    share: ShareRank,
+    /// In the spec's list of sites.
+    index: usize,
+}
+
 fn choose_site(
     context: &Context<'_>,
     choice: &mut OrdinalChoice<'_>,
     preferred: Option<&str>,
-) -> Option<(usize, bool)> {
+) -> Option<SiteRank> {
     let ranks = context
         .root
         .sites
@@ -395,16 +402,16 @@ fn choose_site(
             let site = choice.sites.get(name).copied();
             let is_allowed = share.max.is_none_or(|max| count < max as usize);
             let has_room = site.and_then(|site| site.room).is_none_or(|room| count < room);
-            let rank = (
-                !(has_room && choice.open.contains(name)),
-                preferred != Some(name),
-                choice.spread.as_ref().map(|group| group.total(name)),
-                ShareRank::new(share, site, count),
+            let rank = SiteRank {
+                is_closed: !(has_room && choice.open.contains(name)),
+                is_not_preferred: preferred != Some(name),
+                group_instances: choice.spread.as_ref().map(|group| group.total(name)),
+                share: ShareRank::new(share, site, count),
                 index,
-            );
+            };
             (is_allowed && choice.advance(index, range.first, range.last)).then_some(rank)
         });
-    ranks.min().map(|(is_closed, .., index)| (index, !is_closed))
+    ranks.min()
 }
 
 /// Removes instances without data that wait for their ordinal's site while another could take a replacement.
@@ -427,7 +434,7 @@ pub(super) fn release_bound_instances(context: &Context<'_>, draft: &mut Draft<'
     let Some(mut choice) = stuck.first().and_then(|_| ordinal_choice(context, draft)) else {
         return;
     };
-    if choose_site(context, &mut choice, None).is_none_or(|(_, is_open)| !is_open) {
+    if choose_site(context, &mut choice, None).is_none_or(|best| best.is_closed) {
         return;
     }
     for id in stuck {

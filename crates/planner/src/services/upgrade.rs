@@ -246,8 +246,8 @@ pub(super) fn commit(context: &Context<'_>, draft: &mut Draft<'_>) {
     election::resume_with_new_data(context, draft);
 }
 
-/// Says what the upgrade is doing, unless the group has a more important problem.
-pub(super) fn explain(context: &Context<'_>, draft: &mut Draft<'_>) {
+/// Says what the upgrade is doing, if there is one.
+pub(super) fn explain(context: &Context<'_>, draft: &Draft<'_>) -> Option<Reason> {
     let step = match &draft.group.upgrade {
         Some(upgrade) => match upgrade.phase() {
             UpgradePhase::Checking => "checking the members, which must all be ready".to_owned(),
@@ -262,10 +262,10 @@ pub(super) fn explain(context: &Context<'_>, draft: &mut Draft<'_>) {
         None if is_pending(context, draft) && is_whole(context, draft, 0) => {
             "the role probe reports no `data_version`".to_owned()
         }
-        None => return,
+        None => return None,
     };
-    draft.blocked.get_or_insert(Reason::Upgrade {
+    Some(Reason::Upgrade {
         to: context.spec.data_version.max(draft.group.data_version),
         step,
-    });
+    })
 }

@@ -11,19 +11,42 @@ use super::{choose, confirmed, live, members, probed, resumption};
 use crate::reason::Reason;
 use crate::services::{Context, Draft, ProcessStatus, RoleAction};
 
-/// Describes why the primary has to be replaced, if it has.
-pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) -> Option<String> {
+/// Whether the primary has to be replaced, and the group's fields of the same names that keep watch on it.
+pub(super) struct Diagnosis {
+    /// Why it has to be replaced.
+    pub(super) failure: Option<&'static str>,
+    pub(super) checks_primary: bool,
+    pub(super) waiting_since_ms: u64,
+    pub(super) retry_ms: u64,
+}
+
+impl Diagnosis {
+    fn failed(self, reason: &'static str) -> Diagnosis {
+        Diagnosis {
+            failure: Some(reason),
+            ..self
+        }
+    }
+}
+
+pub(super) fn diagnose(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> Diagnosis {
     let replication = &draft.group.replication;
+    let mut diagnosis = Diagnosis {
+        failure: None,
+        checks_primary: replication.checks_primary,
+        waiting_since_ms: replication.waiting_since_ms,
+        retry_ms: replication.retry_ms,
+    };
     let instance = draft.instances.get(&replication.primary);
     let Some(instance) = instance.filter(|instance| {
         instance.incarnation == replication.incarnation && !members::has_stopped(context, instance)
     }) else {
-        return Some("the primary's process ended".to_owned());
+        return diagnosis.failed("the primary's process ended");
     };
     if context.is_in_maintenance() && replication.phase() == RolePhase::Serving {
-        draft.group.replication.checks_primary = false;
-        draft.group.replication.waiting_since_ms = 0;
-        return None;
+        diagnosis.checks_primary = false;
+        diagnosis.waiting_since_ms = 0;
+        return diagnosis;
     }
     let is_available = |member: &&Member| {
         member.trusted != 0 && probed(context, draft, member.instance).is_some_and(|role| !role.stale)
@@ -54,23 +77,25 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
     let follows = available
         .iter()
         .all(|member| confirmed(context, draft, member.instance, RoleAction::Follow).is_some());
-    draft.group.replication.checks_primary = can_check && is_overdue;
-    let replication = &draft.group.replication;
+    diagnosis.checks_primary = can_check && is_overdue;
     if can_replace && is_silent && !is_agent_restart && !may_be_serving {
-        return Some("the primary's host stopped responding".to_owned());
+        return diagnosis.failed("the primary's host stopped responding");
     }
     if can_replace && role.is_some_and(|role| role.unresponsive) && replication.phase() != RolePhase::Demoting
     {
-        return Some("the primary stopped responding to its role probe".to_owned());
+        return diagnosis.failed("the primary stopped responding to its role probe");
     }
     // Waiting any longer would keep an operator from forcing a failover.
     if host.is_none() || (is_lost && is_silent && is_isolated && has_witness) {
-        return Some("the primary's host is lost".to_owned());
+        return diagnosis.failed("the primary's host is lost");
     }
     match replication.phase() {
         RolePhase::Serving => {}
-        RolePhase::Promoting if can_replace => return promotion_failure(context, draft, roles),
-        _ => return None,
+        RolePhase::Promoting if can_replace && is_promotion_overdue(context, draft, roles) => {
+            diagnosis.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
+            return diagnosis.failed("the chosen primary did not confirm its promotion");
+        }
+        _ => return diagnosis,
     }
     let since_ms = match (
         can_replace && is_isolated && follows,
@@ -80,9 +105,10 @@ pub(super) fn primary_failure(context: &Context<'_>, draft: &mut Draft<'_>, role
         (true, 0) => context.input.now_ms.max(1),
         (true, since_ms) => since_ms,
     };
-    draft.group.replication.waiting_since_ms = since_ms;
+    diagnosis.waiting_since_ms = since_ms;
     let is_overdue = since_ms != 0 && draft.has_elapsed(since_ms, 3 * roles.failover_after_ms);
-    is_overdue.then(|| "no replica could reach the primary".to_owned())
+    diagnosis.failure = is_overdue.then_some("no replica could reach the primary");
+    diagnosis
 }
 
 /// Whether a replica's agent can connect to the primary, or has yet to try. A link alone is no evidence, because it outlasts
@@ -94,18 +120,14 @@ fn may_reach_primary(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool 
 }
 
 /// Gives a chosen primary the time for one attempt of its `promote` hook, and for the probe that confirms it.
-fn promotion_failure(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) -> Option<String> {
+fn is_promotion_overdue(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> bool {
     let hook_ms = context
         .spec
         .hooks
         .get(hook::PROMOTE)
         .map_or(0, |hook| hook.timeout_ms);
     let limit_ms = hook_ms.saturating_add(roles.failover_after_ms);
-    if !draft.has_elapsed(draft.group.replication.since_ms, limit_ms) {
-        return None;
-    }
-    draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-    Some("the chosen primary did not confirm its promotion".to_owned())
+    draft.has_elapsed(draft.group.replication.since_ms, limit_ms)
 }
 
 /// The positions of the trusted members that have confirmed their fence.
