@@ -3,6 +3,7 @@
 
 mod leases;
 mod orphans;
+mod patience;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,15 +17,17 @@ use node::{Core, ServerError, meta_command};
 use proto::v1;
 use proto::v1::agents_server::{Agents, AgentsServer};
 use proto::v1::from_host::What;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 use types::PartitionId;
 
 use crate::reconciler::ReconcilerState;
 use crate::reconciler::hosts::{HostConnection, RECONNECT_GRACE};
+use patience::Patience;
 
 /// How long a host may take to send its `HostHello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after the previous message a host counts as silent.
+/// How long after the previous message a host counts as silent, unless [`Patience`] adds to that.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_millis(types::limits::HOST_HEARTBEAT_MS * 3 / 2);
 /// Maximum size of a message from a host. The largest is the status report for one service.
 const MAX_REQUEST_BYTES: usize = 4 * 1024 * 1024;
@@ -35,12 +38,18 @@ pub struct Service {
     meta: MetaWriter,
     services: Arc<ReconcilerState>,
     api: crate::Service,
+    patience: Arc<Patience>,
 }
 
 /// Creates the gRPC service for the client port.
 pub fn server(core: Arc<Core>, services: Arc<ReconcilerState>, api: crate::Service) -> AgentsServer<Service> {
-    let meta = MetaWriter { core };
-    AgentsServer::new(Service { meta, services, api }).max_decoding_message_size(MAX_REQUEST_BYTES)
+    let service = Service {
+        meta: MetaWriter { core },
+        services,
+        api,
+        patience: Arc::default(),
+    };
+    AgentsServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 /// Registers a host, unless it is already registered with the same attributes. Returns its id.
@@ -112,6 +121,7 @@ async fn check_rename(core: &Core, hello: &v1::HostHello) -> Result<(), Status> 
 async fn receive_messages(
     core: Arc<Core>,
     services: Arc<ReconcilerState>,
+    patience: Arc<Patience>,
     host: u64,
     connection: Arc<HostConnection>,
     mut inbound: Streaming<v1::FromHost>,
@@ -128,7 +138,7 @@ async fn receive_messages(
         let limit = if is_silent {
             RECONNECT_GRACE - HEARTBEAT_OVERDUE
         } else {
-            HEARTBEAT_OVERDUE
+            HEARTBEAT_OVERDUE + patience.extra(Instant::now())
         };
         // A report that is still queued on a replaced connection must not overwrite a newer one.
         let next = tokio::select! {
@@ -148,6 +158,7 @@ async fn receive_messages(
             break;
         };
         if std::mem::take(&mut is_silent) {
+            patience.record_false_alarm(Instant::now());
             set_silent(None);
         }
         let hello = match &what {
@@ -323,6 +334,7 @@ impl Agents for Service {
         tokio::spawn(receive_messages(
             core.clone(),
             self.services.clone(),
+            self.patience.clone(),
             host,
             connection.clone(),
             inbound,
