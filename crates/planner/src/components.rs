@@ -53,6 +53,8 @@ pub use order::groups_of;
 const GROUPS_PER_PASS: usize = 128;
 /// Maximum number of instance records in one step, apart from those of the last group.
 const INSTANCES_PER_STEP: usize = 256;
+/// The same during an update. Admissions and failovers wait while a step is applied, and an update is in no hurry.
+const INSTANCES_PER_UPDATE_STEP: usize = 16;
 
 /// What the rest of the service allows one group to do.
 #[derive(Debug, Clone, PartialEq)]
@@ -228,9 +230,16 @@ impl GroupPlanner<'_> {
         let Snapshot { all, now_ms, .. } = self.snapshot;
         let mut plan = ServicePlan::default();
         let due = agenda.due(all, &self.gate, now_ms, GROUPS_PER_PASS + 1, &mut plan);
+        let status = &all.service.status;
+        let is_updating = status.rollout.is_some() && status.last_good != 0;
+        let max_size = if is_updating {
+            INSTANCES_PER_UPDATE_STEP
+        } else {
+            INSTANCES_PER_STEP
+        };
         let mut size = 0;
         for (n, group) in due.into_iter().chain(created).enumerate() {
-            if n >= GROUPS_PER_PASS || size >= INSTANCES_PER_STEP {
+            if n >= GROUPS_PER_PASS || size >= max_size {
                 plan.wake(now_ms);
                 break;
             }

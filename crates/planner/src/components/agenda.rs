@@ -13,7 +13,7 @@ use service_machine::{Group, GroupId, Instance, ServiceRecords};
 use super::occupancy::Occupancy;
 use super::order::{Directives, Rules};
 use super::permit_queue::PermitQueue;
-use super::queue::{Due, GroupQueue};
+use super::queue::{Due, GroupQueue, Urgency};
 use super::{Directive, groups_of};
 use crate::change::Changes;
 use crate::driver::Snapshot;
@@ -101,12 +101,7 @@ impl Agenda {
         for id in &changed {
             self.permits.remove(id);
             match all.groups.get(id) {
-                Some(group) => self.queue.push(
-                    id,
-                    Due::Changed {
-                        is_starting: !group.started,
-                    },
-                ),
+                Some(group) => self.queue.push(id, Due::Changed(urgency(all, group, &reported))),
                 None => self.forget(id),
             }
         }
@@ -231,6 +226,18 @@ fn has_same_standing(old: &ObservedHost, new: &ObservedHost) -> bool {
         && old.draining == new.draining
         && old.is_cut_off() == new.is_cut_off()
         && old.labels == new.labels
+}
+
+fn urgency(all: &ServiceRecords, group: &Group, reported: &ReportChanges) -> Urgency {
+    let is_reported = |primary: &Instance| {
+        reported.instances.contains(&primary.id) || reported.hosts.contains(&primary.host)
+    };
+    match group.replication.phase() {
+        _ if !group.started => Urgency::Starting,
+        RolePhase::Fencing | RolePhase::Promoting | RolePhase::Demoting => Urgency::Primary,
+        _ if all.instance(group.replication.primary).is_some_and(is_reported) => Urgency::Primary,
+        _ => Urgency::Started,
+    }
 }
 
 /// Whether a member's progress in the log can change the group's plan.

@@ -7,10 +7,19 @@ use service_machine::GroupId;
 /// When a group has to be planned. The lowest is the most urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
-    /// Its records, reports or hosts have changed. A failover must not wait for groups that are still starting.
-    Changed { is_starting: bool },
+    /// Its records, reports or hosts have changed.
+    Changed(Urgency),
     /// At this time on the partition clock.
     At(u64),
+}
+
+/// Orders the groups that have changed, so that a failover waits neither for a rollout nor for new shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    /// Its primary is being replaced, or may have to be.
+    Primary,
+    Started,
+    Starting,
 }
 
 /// The groups that have to be planned again, now or later.
@@ -54,7 +63,7 @@ impl GroupQueue {
         let after = (Due::At(now_ms.saturating_add(1)), GroupId::default());
         match self.order.range(after..).next()? {
             (Due::At(at_ms), _) => Some(*at_ms),
-            (Due::Changed { .. }, _) => None,
+            (Due::Changed(_), _) => None,
         }
     }
 }

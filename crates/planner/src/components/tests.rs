@@ -1,6 +1,7 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
 mod administration;
+mod agenda;
 mod change;
 mod double_faults;
 mod failover;
