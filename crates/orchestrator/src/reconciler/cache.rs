@@ -76,6 +76,8 @@ impl ServiceCache {
             && step.as_ref().is_none_or(|step| step.step.version == 0);
         if !is_current {
             let Some(changed) = self.changed_groups(view, space, revision, step.as_ref())? else {
+                // Two copies of a large service would double its memory.
+                drop((self.records, self.residents, self.planner));
                 let mut records = read::service_records(view, space)?;
                 if let Some(records) = records.as_mut().filter(|records| {
                     records

@@ -178,23 +178,34 @@ impl Edit<'_, '_> {
     fn prune_versions(&mut self) -> Result<(), CommandError> {
         let overlay = &self.context.overlay;
         let space = self.space;
-        let instances = read::instances(overlay, space)?;
-        let mut kept: BTreeSet<u64> = instances.iter().map(|instance| instance.version).collect();
-        kept.extend(read::groups(overlay, space)?.iter().map(|group| group.version));
+        let old = self.service.last.version.saturating_sub(limits::SERVICE_VERSIONS);
+        let numbers = read::versions(overlay, space)?
+            .into_iter()
+            .map(|version| version.number);
+        let mut unused: BTreeSet<u64> = numbers.filter(|number| *number <= old).collect();
+        // This saves reading every instance.
+        if unused.is_empty() {
+            return Ok(());
+        }
         let status = &self.service.status;
         let rollout = status
             .rollout
             .iter()
             .flat_map(|rollout| [rollout.from, rollout.to]);
-        kept.extend(rollout.chain([self.service.version, status.serving, status.last_good]));
-        let old = self.service.last.version.saturating_sub(limits::SERVICE_VERSIONS);
-        let versions = read::versions(overlay, space)?;
-        for version in versions.iter().filter(|version| version.number <= old) {
-            if !kept.contains(&version.number) {
-                self.remove(Family::Version.key(version.number));
-                self.service.unproven.retain(|number| *number != version.number);
-            }
+        let instances = read::instances(overlay, space)?
+            .into_iter()
+            .map(|instance| instance.version);
+        let groups = read::groups(overlay, space)?
+            .into_iter()
+            .map(|group| group.version);
+        let targets = rollout.chain([self.service.version, status.serving, status.last_good]);
+        for number in instances.chain(groups).chain(targets) {
+            unused.remove(&number);
         }
+        for number in &unused {
+            self.remove(Family::Version.key(*number));
+        }
+        self.service.unproven.retain(|number| !unused.contains(number));
         Ok(())
     }
 
