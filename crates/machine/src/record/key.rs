@@ -112,6 +112,11 @@ pub fn is_history(key: &[u8]) -> bool {
         .is_some_and(|kind| HISTORY_KINDS.contains(kind))
 }
 
+/// Whether this is the key of a user key's current record.
+pub fn is_head(key: &[u8]) -> bool {
+    key.get(SPACE_BYTES) == Some(&(Kind::Head as u8))
+}
+
 /// The kinds of the history, which are adjacent.
 const HISTORY_KINDS: std::ops::Range<u8> = Kind::Version as u8..Kind::Log as u8 + 1;
 /// Length of the part of a key that names its space.

@@ -87,7 +87,7 @@ pub struct Options {
     pub state_buffers_bytes: usize,
     /// Size of the caches of blocks and blob values, which all partitions share. Default: 96 MiB.
     pub cache_bytes: usize,
-    /// Total size of all partitions' caches of frequently read records. The cache of values gets half as much again.
+    /// Total size of all partitions' caches of frequently read records. The cache of values gets as much again.
     /// Default: 32 MiB.
     pub record_cache_bytes: usize,
     /// Number of compaction threads. Flushes get half as many. Default: 2.
@@ -217,7 +217,7 @@ impl PartitionResources {
         Ok(PartitionResources {
             named: named.map_err(io::Error::other)?,
             cache_budget: Arc::new(CacheBudget::new(options.record_cache_bytes)),
-            values: ValueCache::new(options.record_cache_bytes / 2),
+            values: ValueCache::new(options.record_cache_bytes),
             options,
             env,
             cache,

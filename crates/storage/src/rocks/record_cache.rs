@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use lru::LruCache;
-use machine::record::key::is_history;
+use machine::record::key::{is_head, is_history};
 use machine::{Change, ViewError};
 use parking_lot::Mutex;
 
@@ -120,7 +120,8 @@ impl RecordCache {
         Ok(loaded)
     }
 
-    /// Calls `write` and, if it succeeds, applies `changes` to the cached records.
+    /// Calls `write` and, if it succeeds, applies `changes` to the cached records. A new key is usually read or
+    /// written again soon, so it is added while half of the budget is free.
     pub(super) fn commit(
         &self,
         changes: &[Change],
@@ -131,6 +132,12 @@ impl RecordCache {
         write()?;
         for change in changes.iter().filter(|change| !is_history(&change.key)) {
             let Some(cached) = records.peek_mut(&change.key) else {
+                if let Some(value) = &change.value
+                    && is_head(&change.key)
+                    && !self.budget.is_half_used()
+                {
+                    self.insert(&mut records, change.key.clone(), value.clone());
+                }
                 continue;
             };
             match &change.value {

@@ -27,7 +27,7 @@ fn reflects_only_successful_commits() {
         .commit(&[change("a", Some("2")), change("b", Some("1"))], || Ok(()))
         .expect("written");
     assert_eq!(read("a"), Some("2".into()));
-    assert_eq!(read("b"), None, "only reads fill the cache");
+    assert_eq!(read("b"), None, "a commit adds only the records of users' keys");
     let failed = cache.commit(&[change("a", Some("3"))], || Err(io::Error::other("disk")));
     assert!(failed.is_err());
     assert_eq!(read("a"), Some("2".into()), "a failed commit is not cached");
@@ -109,4 +109,22 @@ fn views_fill_half_of_the_budget_and_count_a_record_once() {
         assert_eq!(cache.read_at(0, &[key], concurrent), Ok(Some("v".into())));
     }
     assert_eq!(cache.records.lock().len(), 5);
+}
+
+#[test]
+fn created_keys_fill_half_of_the_budget() {
+    let space = machine::record::Space {
+        slot: types::Slot(1),
+        namespace: types::NamespaceId(1),
+    };
+    let key = |number: u8| machine::record::key::head(space, &[number]);
+    let cache = RecordCache::new(Arc::new(CacheBudget::new(10 * weight(&key(0), b"v"))));
+    let create = |number| Change {
+        key: key(number),
+        value: Some("v".into()),
+    };
+    let changes: Vec<Change> = (0..20).map(create).collect();
+    cache.commit(&changes, || Ok(())).expect("written");
+    let is_cached = |number: &u8| cache.read(&key(*number), absent) == Ok(Some("v".into()));
+    assert!((0..20).filter(is_cached).eq(0..5));
 }
