@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
@@ -13,7 +14,7 @@ use holdfast_client::Client;
 use holdfast_client::v1::from_host::What as Outbound;
 use holdfast_client::v1::to_host::What as Inbound;
 use holdfast_client::v1::{FromHost, GroupAssignment, HostFacts, HostHello, HostOrders, InstanceFact};
-use holdfast_client::v1::{ProcessState, RoleAction, RoleStatus};
+use holdfast_client::v1::{InstancePosition, ProcessState, RoleAction, RoleStatus};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -31,6 +32,7 @@ type InstanceKey = (u32, u64);
 pub struct Hosts {
     hosts: Vec<Arc<Host>>,
     streams: JoinSet<()>,
+    ready: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
@@ -52,6 +54,8 @@ struct HostState {
     /// Instances that have exited: the incarnation, and when a restart was assigned.
     exited: BTreeMap<InstanceKey, (u64, Option<Instant>)>,
     controllers: Vec<UnboundedSender<FromHost>>,
+    /// The instances that all hosts have reported as ready.
+    ready: Arc<AtomicUsize>,
     /// Whether running instances are reported as not ready.
     unready: bool,
     /// Whether heartbeats leave the positions as they are.
@@ -74,15 +78,20 @@ impl Hosts {
         count: u64,
         labels: impl Fn(u64) -> BTreeMap<String, String>,
     ) -> anyhow::Result<Hosts> {
+        let ready = Arc::new(AtomicUsize::new(0));
         let mut all = Hosts {
             hosts: Vec::new(),
             streams: JoinSet::new(),
+            ready: ready.clone(),
         };
         let attach = async |number: u64| {
             let host = Arc::new(Host {
                 number,
                 labels: labels(number),
-                table: Mutex::default(),
+                table: Mutex::new(HostState {
+                    ready: ready.clone(),
+                    ..HostState::default()
+                }),
             });
             let mut streams = Vec::new();
             for endpoint in endpoints {
@@ -110,12 +119,7 @@ impl Hosts {
 
     /// Number of ready instances.
     pub fn ready(&self) -> usize {
-        let per_host = |host: &Arc<Host>| {
-            let table = host.table.lock();
-            let facts = table.statuses.values().flat_map(|facts| &facts.instances);
-            facts.filter(|fact| fact.ready).count()
-        };
-        self.hosts.iter().map(per_host).sum()
+        self.ready.load(Ordering::Relaxed)
     }
 
     /// Waits until at least `count` instances are ready.
@@ -237,16 +241,10 @@ impl Host {
         loop {
             ticks.tick().await;
             let mut table = self.table.lock();
-            let mut changed = BTreeSet::new();
-            let is_idle = table.is_idle;
-            for (space, facts) in table.statuses.iter_mut().filter(|_| !is_idle) {
-                for role in facts.instances.iter_mut().filter_map(|fact| fact.role.as_mut()) {
-                    role.position = position();
-                    changed.insert(*space);
-                }
+            if !table.is_idle {
+                table.advance_positions();
             }
-            changed.into_iter().for_each(|space| table.report(space));
-            (table.controllers).retain(|sender| sender.unbounded_send(FromHost::default()).is_ok());
+            table.send(None);
         }
     }
 
@@ -409,11 +407,45 @@ impl HostState {
         let facts = self.statuses.get(&space).cloned().unwrap_or_else(none);
         let changes = self.sent.get(&space).and_then(|sent| facts.changes_since(sent));
         let message = changes.unwrap_or_else(|| facts.clone());
-        self.sent.insert(space, facts);
-        self.controllers.retain(|sender| {
-            let outbound = Some(Outbound::Facts(message.clone()));
-            sender.unbounded_send(FromHost { what: outbound }).is_ok()
+        let count = |facts: &HostFacts| facts.instances.iter().filter(|fact| fact.ready).count();
+        self.ready.fetch_add(count(&facts), Ordering::Relaxed);
+        let before = self.sent.insert(space, facts);
+        self.ready
+            .fetch_sub(before.as_ref().map_or(0, count), Ordering::Relaxed);
+        self.send(Some(Outbound::Facts(message)));
+    }
+
+    /// Sends what [`HostState::report`] would. That copies and compares whole reports, which for thousands of hosts would
+    /// take the CPU time that the controllers need.
+    fn advance_positions(&mut self) {
+        let position = position();
+        let advance = |fact: &mut InstanceFact| {
+            fact.role.as_mut()?.position = position;
+            Some(InstancePosition {
+                instance: fact.instance,
+                position,
+                applied: None,
+            })
+        };
+        for facts in self.sent.values_mut() {
+            facts.instances.iter_mut().filter_map(advance).for_each(drop);
+        }
+        let reports = self.statuses.iter_mut().map(|(space, facts)| HostFacts {
+            space: *space,
+            partial: true,
+            positions: facts.instances.iter_mut().filter_map(advance).collect(),
+            ..HostFacts::default()
         });
+        let reports: Vec<HostFacts> = reports.filter(|report| !report.positions.is_empty()).collect();
+        for report in reports {
+            self.send(Some(Outbound::Facts(report)));
+        }
+    }
+
+    /// Sends a message to every controller. A heartbeat has no content.
+    fn send(&mut self, what: Option<Outbound>) {
+        self.controllers
+            .retain(|sender| sender.unbounded_send(FromHost { what: what.clone() }).is_ok());
     }
 
     /// Reports the service's first matching instance as exited. Returns false if this host has none.
