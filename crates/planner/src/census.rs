@@ -13,7 +13,7 @@ use service_machine::{
     Group, GroupId, Health, Instance, InstanceIntent, InstanceState, Phase, ReasonKind, ServiceRecords, Spec,
 };
 
-use crate::change::{instances_of, is_leaving, is_up};
+use crate::change::{instances_of, is_leaving, is_remnant, is_up};
 use crate::sum::{Greatest, Least, Sum, SumTree, sum, sum_struct};
 
 /// Failed attempts of one `dump` hook after which the backup fails.
@@ -23,6 +23,8 @@ sum_struct! {
     /// Counts of groups. A group is *wanted* if the desired spec has its shard. Single groups are given by shard number.
     pub(crate) struct GroupCounts {
         pub(crate) all: usize,
+        /// Not wanted, and [`is_remnant`]. It counts as stopped and updated.
+        pub(crate) remnants: usize,
         pub(crate) wanted: usize,
         /// Wanted and in service.
         pub(crate) active: usize,
@@ -179,7 +181,7 @@ impl Census {
     /// Whether exactly the spec's shards exist, and all of them are in service.
     pub(crate) fn has_all_shards(&self, spec: &Spec) -> bool {
         let groups = &self.total.groups;
-        groups.all == spec.shard_count() && groups.active == groups.all
+        groups.all - groups.remnants == spec.shard_count() && groups.active == spec.shard_count()
     }
 }
 
@@ -200,6 +202,16 @@ impl Basis {
     /// Counts a group of a component that should have `shards`, or with `None` a service without components.
     fn count(self, all: &ServiceRecords, group: Option<&Group>, shards: u32) -> Counts {
         let mut counts = Counts::default();
+        if group.is_some_and(|group| group.id.shard >= shards && is_remnant(all, group)) {
+            counts.groups = GroupCounts {
+                all: 1,
+                remnants: 1,
+                stopped: 1,
+                updated: 1,
+                ..GroupCounts::default()
+            };
+            return counts;
+        }
         for instance in instances_of(all, group) {
             counts.instances.add(&self.count_instance(instance));
             if instance.holds_ordinal() {
@@ -276,6 +288,7 @@ impl Basis {
         let upgrade = group.upgrade.as_ref();
         GroupCounts {
             all: 1,
+            remnants: 0,
             wanted: is_wanted.into(),
             active: is_active.into(),
             available: (is_active && group.started).into(),

@@ -323,6 +323,18 @@ pub(crate) fn is_leaving(instance: &Instance) -> bool {
     !instance.holds_ordinal() && !matches!(instance.state(), InstanceState::Lost | InstanceState::Quarantined)
 }
 
+/// Whether a shard has been removed, and only the records of lost instances are left of it. They stay until their hosts
+/// return or are removed, which nothing else may wait for.
+pub(crate) fn is_remnant(all: &ServiceRecords, group: &Group) -> bool {
+    let is_lost = |id: &u64| {
+        all.instance(*id)
+            .is_some_and(|member| member.state() == InstanceState::Lost && !member.holds_ordinal())
+    };
+    group.stage() == service_machine::group::Stage::Removed
+        && !group.instances.is_empty()
+        && group.instances.iter().all(is_lost)
+}
+
 /// Whether a drain of the instance's host has to wait for the instance.
 pub(crate) fn needs_move(instance: &Instance) -> bool {
     let is_bound = instance.pinned || instance.state().should_run();

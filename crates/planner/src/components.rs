@@ -32,7 +32,8 @@ use std::collections::BTreeSet;
 use service_machine::guard::Gate;
 use service_machine::workload::Component;
 use service_machine::{
-    Desired, Group, GroupId, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume, VolumeId,
+    Desired, Group, GroupId, GroupStep, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume,
+    VolumeId,
 };
 
 use crate::census::Census;
@@ -267,6 +268,16 @@ impl GroupPlanner<'_> {
     /// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
     fn plan_one(&mut self, group: &Group, directive: &Directive) -> ServicePlan {
         let Snapshot { all, spec, .. } = self.snapshot;
+        if let Some(group) = order::recreated(all, group, directive) {
+            let groups = vec![GroupStep {
+                group,
+                ..GroupStep::default()
+            }];
+            return ServicePlan {
+                groups,
+                ..ServicePlan::default()
+            };
+        }
         let records = group_records(all, group, directive);
         let report = |instance: &Instance| {
             let report = self

@@ -17,7 +17,7 @@ use service_machine::workload::{Election, hook};
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
-use crate::change::{Changes, CommonHolds};
+use crate::change::{Changes, CommonHolds, is_remnant};
 use crate::driver::Snapshot;
 
 /// Maximum number of groups that one step creates.
@@ -84,19 +84,35 @@ pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
             || all.part(all.service.status.last_good, &component.name).is_none();
         let mut existing = existing.map(|group| group.id.shard).peekable();
         let shards = (0..component.shards).filter(|shard| existing.next_if_eq(shard).is_none());
-        missing.extend(shards.take(NEW_GROUPS_PER_STEP).map(|shard| Group {
-            id: GroupId {
-                component: component.name.clone(),
-                shard,
-            },
-            version: all.service.version,
-            restarts: all.service.restarts,
-            initial_shards: if shard < initial && is_new { initial } else { 0 },
-            restore_epoch: all.service.restore_epoch,
-            ..Group::default()
+        missing.extend(shards.take(NEW_GROUPS_PER_STEP).map(|shard| {
+            let initial_shards = if shard < initial && is_new { initial } else { 0 };
+            new_group(all, group_id(&component.name, shard), initial_shards)
         }));
     }
     missing
+}
+
+/// Returns a fresh record for a removed shard that is wanted again, if that need not wait for its lost instances. It must if
+/// one of them has the old shard's data, or may still act as its primary.
+pub(super) fn recreated(all: &ServiceRecords, group: &Group, directive: &Directive) -> Option<Group> {
+    let is_wanted = !directive.retires && !directive.erases;
+    let mut members = group.instances.iter().filter_map(|id| all.instance(*id));
+    let may_restart = is_wanted
+        && is_remnant(all, group)
+        && group.replication.term == 0
+        && !members.any(|member| member.pinned);
+    may_restart.then(|| new_group(all, group.id.clone(), 0))
+}
+
+fn new_group(all: &ServiceRecords, id: GroupId, initial_shards: u32) -> Group {
+    Group {
+        id,
+        version: all.service.version,
+        restarts: all.service.restarts,
+        initial_shards,
+        restore_epoch: all.service.restore_epoch,
+        ..Group::default()
+    }
 }
 
 /// The directives of one pass.
@@ -147,7 +163,9 @@ impl<'a> Directives<'a> {
             let backup = coordinator.rules.backup?;
             let first = group_id(name, census.component(name).groups.next_to_back_up.0?);
             let groups = all.groups.range(first..=group_id(name, u32::MAX));
-            Some(groups.filter(move |(_, group)| group.backup != backup && !is_dumping(group)))
+            Some(groups.filter(move |(_, group)| {
+                group.backup != backup && !is_dumping(group) && !group.is_removed()
+            }))
         });
         let room = CONCURRENT_DUMPS.saturating_sub(census.total().groups.dumping);
         Directives {

@@ -161,7 +161,10 @@ fn advance_backup(snapshot: Snapshot<'_>, plan: &mut ServicePlan) -> Option<Oper
             .is_some_and(|part| part.hooks.contains_key(hook::DUMP))
     };
     let mut parts = snapshot.census.components().filter(|(name, _)| has_dump(name));
-    let total: usize = parts.clone().map(|(_, counts)| counts.groups.all).sum();
+    let total: usize = parts
+        .clone()
+        .map(|(_, counts)| counts.groups.all - counts.groups.remnants)
+        .sum();
     let done: usize = parts.clone().map(|(_, counts)| counts.groups.backed_up).sum();
     let failure = parts.find_map(|(name, counts)| {
         let group = all

@@ -10,6 +10,7 @@ mod lifecycle;
 mod outages;
 mod planned_restart;
 pub(crate) mod random;
+mod remnants;
 mod stale_disks;
 mod upgrade;
 mod world;
