@@ -5,7 +5,8 @@
 //! its version.
 
 use types::epoch::{
-    CLUSTER_VERSION, ClusterVersion, DATABASE_OPERATIONS_SINCE, ROLLOUTS_SINCE, SITES_SINCE, VOLUMES_SINCE,
+    APPLICATIONS_SINCE, CLUSTER_VERSION, ClusterVersion, DATABASE_OPERATIONS_SINCE, ROLLOUTS_SINCE,
+    SITES_SINCE, VOLUMES_SINCE,
 };
 
 /// What a cluster version allows. The default is the newest version's.
@@ -41,6 +42,8 @@ pub struct Features {
     pub tracks_divergence: bool,
     /// A group records the version of its data, and can upgrade it.
     pub data_versions: bool,
+    /// An instance can count against the guard's budgets whatever its state.
+    pub marks_budget_use: bool,
 }
 
 impl Features {
@@ -63,6 +66,7 @@ impl Features {
             checks_silent_primary: since(14),
             tracks_divergence: since(14),
             data_versions: version >= DATABASE_OPERATIONS_SINCE,
+            marks_budget_use: version >= APPLICATIONS_SINCE,
         }
     }
 }

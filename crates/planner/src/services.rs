@@ -269,6 +269,7 @@ fn run_stages(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permit
     draft.blocked = draft.blocked.take().or(upgrading);
     count::delete_finished(context, draft);
     election::label_roles(context, draft);
+    permits::mark_budget_use(context, draft, permits);
     canary::share_canary_traffic(context, draft);
     status::update_status(context, draft);
     status::problems(context, draft, permits)

@@ -202,7 +202,7 @@ impl Tally {
     /// Counts instances.
     pub fn of<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Tally {
         let add = |tally: Tally, instance: &Instance| Tally {
-            instances: tally.instances + u32::from(instance.holds_ordinal()),
+            instances: tally.instances + u32::from(instance.holds_ordinal() || instance.uses_budget),
             disrupted: tally.disrupted + u32::from(instance.is_disrupted()),
         };
         instances.into_iter().fold(Tally::default(), add)
@@ -220,7 +220,9 @@ impl Instance {
     /// Whether the instance counts against the budgets. One that has been replaced or scaled away counts only while
     /// it is being stopped under a permit.
     pub fn is_disrupted(&self) -> bool {
-        if self.holds_ordinal() {
+        if self.uses_budget {
+            true
+        } else if self.holds_ordinal() {
             self.permit.is_some() || self.state() != InstanceState::Ready || self.presumed_ready
         } else {
             self.permit.is_some() && self.is_active()

@@ -443,6 +443,10 @@ pub struct Instance {
     /// For an attempt of a task, the id of its run. Otherwise 0.
     #[prost(uint64, tag = "39")]
     pub run: u64,
+    /// Whether it counts against the guard's budgets whatever its state: it is lost and not replaced, or it has no probe and
+    /// has only just been updated.
+    #[prost(bool, tag = "40")]
+    pub uses_budget: bool,
 }
 
 /// The desired state of one instance.

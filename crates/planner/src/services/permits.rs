@@ -10,7 +10,7 @@ use service_machine::guard::{Gate, Tally, action};
 use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
 
 use super::disruption::BROKEN_AFTER_MS;
-use super::{Context, Draft, Goal};
+use super::{Context, Draft, Goal, replace, sites};
 use crate::reason::Reason;
 
 /// The time that a step may take to commit without being overtaken by a freeze or by the end of an override.
@@ -65,6 +65,29 @@ pub(super) fn count_new_failures(context: &Context<'_>, draft: &Draft<'_>, permi
         if stored.holds_ordinal() && draft.instances[&stored.id].state() != InstanceState::Ready {
             reserve(context, permits, stored.id);
         }
+    }
+}
+
+/// Marks the instances that must count against the budgets although their states do not say so. `apply` knows neither
+/// which sites are cut off, nor that a new version without a probe may be about to exit.
+pub(super) fn mark_budget_use(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits) {
+    let is_enabled = context.limits.features.marks_budget_use
+        && permits.gate.requires_permits()
+        && matches!(context.goal, Goal::Run(_));
+    let mut marked = BTreeSet::new();
+    if is_enabled {
+        marked.extend(
+            sites::awaited_instances(context, draft)
+                .into_values()
+                .map(|lost| lost.id),
+        );
+        // Without components, `replace` itself waits for them.
+        if context.is_shard() && draft.status.rollout.is_some() && draft.status.last_good != 0 {
+            marked.extend(replace::unsettled(context, draft));
+        }
+    }
+    for instance in draft.instances.values_mut() {
+        instance.uses_budget = marked.contains(&instance.id);
     }
 }
 

@@ -261,7 +261,7 @@ fn advance_rolling(
         if takes_requests && serving + max_unavailable <= draft.expected_ready(reachable) {
             break;
         }
-        if takes_requests && (!has_settled(context, draft) || is_wave_awaited(context, draft)) {
+        if takes_requests && (!unsettled(context, draft).is_empty() || is_wave_awaited(context, draft)) {
             break;
         }
         if takes_requests && serving == 1 && desired > max_unavailable {
@@ -316,17 +316,17 @@ fn is_wave_awaited(context: &Context<'_>, draft: &Draft<'_>) -> bool {
     holds.is_partial && !holds.is_by_site && !holds.is_rollback && draft.instances.values().any(is_awaited)
 }
 
-/// Whether the updated instances are known not to exit at their start. Without a probe, they are ready for a moment even then.
-fn has_settled(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+/// The updated instances that may yet exit at their start. Without a probe, they are ready for a moment even then.
+pub(super) fn unsettled(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
     let spec = context.spec;
     if context.holds.is_rollback || spec.launch.probe.is_some() || spec.roles.is_some() {
-        return true;
+        return Vec::new();
     }
-    let updated = draft
-        .holders()
-        .filter(|instance| context.is_current(instance) && instance.is_serving());
-    let newest_ms = updated.map(|instance| instance.since_ms).max();
-    newest_ms.is_none_or(|since_ms| draft.has_elapsed(since_ms, SETTLE_MS.min(spec.update.bake_ms())))
+    let settle_ms = SETTLE_MS.min(spec.update.bake_ms());
+    draft.ids(|instance| {
+        let is_updated = instance.holds_ordinal() && context.is_current(instance) && instance.is_serving();
+        is_updated && !draft.has_elapsed(instance.since_ms, settle_ms)
+    })
 }
 
 /// Whether a stale instance is the surge of a version that is rolled back, and would be restarted only to be removed.

@@ -278,20 +278,34 @@ fn observed_sites<'a>(context: &Context<'a>) -> BTreeMap<&'a str, ObservedSite> 
         .collect()
 }
 
-/// Returns the ordinals of lost instances that are not replaced, because their site is cut off.
-pub(super) fn awaited_ordinals(context: &Context<'_>, draft: &mut Draft<'_>) -> BTreeSet<u32> {
+/// The lost instances that are not replaced because their site is cut off, by ordinal.
+pub(super) fn awaited_instances<'d>(
+    context: &Context<'_>,
+    draft: &'d Draft<'_>,
+) -> BTreeMap<u32, &'d Instance> {
     let awaited = draft.instances.values().filter_map(|instance| {
         let host = context.input.hosts.get(&instance.host)?;
-        is_awaited(instance, host).then_some((instance.ordinal, host))
+        is_awaited(instance, host).then_some((instance.ordinal, instance))
     });
-    let mut awaited: BTreeMap<u32, &ObservedHost> = awaited.collect();
+    let mut awaited: BTreeMap<u32, &Instance> = awaited.collect();
     for holder in draft.holders().chain(&draft.added) {
         awaited.remove(&holder.ordinal);
     }
-    if let Some(host) = awaited.values().next() {
+    awaited
+}
+
+/// Returns the ordinals of the [`awaited_instances`], and says in the status that they are awaited.
+pub(super) fn awaited_ordinals(context: &Context<'_>, draft: &mut Draft<'_>) -> BTreeSet<u32> {
+    let awaited = awaited_instances(context, draft);
+    let host = awaited
+        .values()
+        .next()
+        .and_then(|lost| context.input.hosts.get(&lost.host));
+    let ordinals = awaited.into_keys().collect();
+    if let Some(host) = host {
         wait_for_site(context, draft, host);
     }
-    awaited.into_keys().collect()
+    ordinals
 }
 
 pub(super) fn wait_for_site(context: &Context<'_>, draft: &mut Draft<'_>, host: &ObservedHost) {

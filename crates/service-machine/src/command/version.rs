@@ -61,8 +61,9 @@ impl ServiceCommand {
 impl Change {
     /// Whether controllers before [`APPLICATIONS_SINCE`] would not know the change, or would drop one of its fields.
     fn has_application_fields(&self) -> bool {
+        let in_instance = |instance: &Instance| instance.run != 0 || instance.uses_budget;
         let in_step = |step: &Step| {
-            step.instances.iter().any(|instance| instance.run != 0)
+            step.instances.iter().any(in_instance)
                 || step
                     .status
                     .as_ref()
@@ -71,7 +72,10 @@ impl Change {
         match self {
             Change::Apply(apply) => apply.spec.has_application_fields(),
             Change::Step(step) => in_step(step),
-            Change::Reconcile(request) => in_step(&request.step),
+            Change::Reconcile(request) => {
+                let mut grouped = request.groups.iter().flat_map(|group| &group.instances);
+                in_step(&request.step) || grouped.any(in_instance)
+            }
             Change::StartRun(_) | Change::SetPrerequisite(_) => true,
             _ => false,
         }

@@ -500,3 +500,23 @@ fn random_events_exceed_no_budget_and_no_step_is_rejected() {
         }
     });
 }
+
+#[test]
+fn a_release_without_a_probe_that_exits_soon_stays_within_the_budget() {
+    let mut web = sharded(6, component("web", 1, &[]));
+    web.spec.update.bake_ms = Some(2000);
+    let mut world = World::running(std::slice::from_ref(&web));
+    world.set_policy(budget(None, number(2)));
+    web.spec.launch.command = vec!["second".to_owned()];
+    world.apply(&[web]);
+    let mut exposed = BTreeSet::new();
+    for _ in 0..10 {
+        world.run_for(1500);
+        let records = world.records.clone();
+        for updated in records.instances.iter().filter(|instance| instance.version == 2) {
+            exposed.insert(updated.shard);
+            world.kill(updated.id, Loss::Tail);
+        }
+    }
+    assert_eq!(exposed.len(), 2);
+}

@@ -216,6 +216,22 @@ fn instances_of_a_cut_off_site_are_awaited() {
 }
 
 #[test]
+fn instances_of_a_cut_off_site_count_against_the_budgets() {
+    let mut world = two_sites(4, |spec| {
+        spec.sites = vec![share("east", 1), share("west", 1)];
+        spec.guard = Some(service_machine::policy::GuardPolicy::default());
+    });
+    let tally = |world: &World| {
+        let total = world.records().guard.expect("a policy applies").total;
+        (total.instances, total.disrupted)
+    };
+    cut_off_west(&mut world, true);
+    assert_eq!(tally(&world), (4, 2));
+    cut_off_west(&mut world, false);
+    assert_eq!(tally(&world), (4, 0));
+}
+
+#[test]
 fn rest_of_the_service_heals_and_scales_while_a_site_is_cut_off() {
     let mut world = two_sites(4, |_| {});
     cut_off_west(&mut world, true);
