@@ -207,6 +207,9 @@ fn need_for(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance, desir
     if !has_copy || (!is_ready && draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)) {
         return Need::Dispensable;
     }
+    if instance.intent() != InstanceIntent::Offline && may_have_lost_primary(context, draft, instance) {
+        return Need::UntilOthersAreHealthy;
+    }
     let others = draft
         .holders()
         .filter(|other| other.id != instance.id && other.intent() == InstanceIntent::Same);
@@ -350,14 +353,19 @@ pub(super) fn restart_for_files(context: &Context<'_>, draft: &mut Draft<'_>, pe
     }
 }
 
-/// Whether a replica has only just lost its link. The primary may have failed, and a failover cannot count a restarted member.
+/// Whether a replica has only just lost its link, or its primary's host is silent. The primary may have failed although it
+/// and the other replicas still look healthy, and a failover cannot count a restarted member.
 fn may_have_lost_primary(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
+    let replication = &draft.group.replication;
     let role = election::live(context, draft, instance.id).and_then(|report| report.role.as_ref());
-    role.is_some_and(|role| role.role == REPLICA && !role.linked)
-        && draft
-            .group
-            .replication
-            .member(instance.id)
-            .is_some_and(|member| member.in_sync)
-        && !draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)
+    let Some(role) = role.filter(|role| role.role == REPLICA) else {
+        return false;
+    };
+    let primary = draft.instances.get(&replication.primary);
+    let host = primary.and_then(|primary| context.input.hosts.get(&primary.host));
+    let is_silent = host.is_some_and(|host| host.silent_ms > 0);
+    replication
+        .member(instance.id)
+        .is_some_and(|member| member.in_sync)
+        && (is_silent || (!role.linked && !draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)))
 }

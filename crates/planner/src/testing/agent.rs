@@ -420,7 +420,7 @@ impl Process {
                 status.position
             },
             linked: status.linked,
-            empty: status.empty,
+            empty: status.empty || programs.has_no_keys,
             epoch,
             ..ObservedRole::default()
         });

@@ -25,6 +25,8 @@ pub struct Programs {
     pub is_firewalled: bool,
     /// Whether the probe of a fenced member reports a marker.
     pub has_markers: bool,
+    /// Whether every member reports that it is empty, as a Redis without keys does.
+    pub has_no_keys: bool,
     /// Whether it reports the position 0, whatever its crash has cost it.
     pub forgets_positions: bool,
     /// The version of each instance's data. One without an entry reports none.

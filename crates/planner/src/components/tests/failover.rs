@@ -1,6 +1,7 @@
 //! Scenarios for failovers and switchovers. The fixture fails any of them that loses an acknowledged write.
 
 use checker::database::{Loss, Role};
+use service_machine::command::{Change, Restart};
 use service_machine::group::RolePhase;
 use service_machine::workload::{Component, Election, hook};
 use service_machine::{InstanceIntent, InstanceState};
@@ -379,4 +380,20 @@ fn self_elected_primary_with_the_highest_epoch_is_believed() {
         world.journal(&[hook::FENCE, hook::PROMOTE, hook::SWITCHOVER]),
         ["switchover db-0-1"]
     );
+}
+
+#[test]
+fn a_rollout_spares_the_replica_that_is_first_to_report_a_lost_primary() {
+    for late in [1, 2] {
+        let mut world = World::running(&[database(3, 1, &[])]);
+        let members: [u64; 3] = world.members();
+        world.delay(members[late], 1000);
+        world.run_for(2000);
+        world.power_off(world.instance(members[0]).host, Loss::Tail);
+        world.run_for(300);
+        world.commit(Change::Restart(Restart { restarts: 1 }));
+        world.until(|world| members[1..].contains(&world.primary()));
+        world.run_for(3000);
+        assert_writable(&mut world);
+    }
 }

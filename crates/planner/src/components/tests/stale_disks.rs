@@ -41,17 +41,20 @@ fn primary_without_a_position_is_not_said_to_have_less_data() {
 
 #[test]
 fn primary_with_the_latest_marker_resumes_although_a_replica_has_restarted() {
-    let mut world = World::running(&[database(3, 1, &[])]);
-    world.programs.has_markers = true;
-    let [primary, stopped, _] = world.members();
-    world.power_off(world.instance(stopped).host, Loss::Position);
-    world.run_for(1000);
-    world.kill(primary, Loss::Position);
-    world.run_for(20_000);
-    world.heal();
-    world.settle();
-    assert_eq!(world.primary(), primary);
-    assert_writable(&mut world);
+    for has_no_keys in [false, true] {
+        let mut world = World::running(&[database(3, 1, &[])]);
+        world.programs.has_markers = true;
+        world.programs.has_no_keys = has_no_keys;
+        let [primary, stopped, _] = world.members();
+        world.power_off(world.instance(stopped).host, Loss::Position);
+        world.run_for(1000);
+        world.kill(primary, Loss::Position);
+        world.run_for(20_000);
+        world.heal();
+        world.settle();
+        assert_eq!(world.primary(), primary);
+        assert_writable(&mut world);
+    }
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(super) fn decide(
     let has_quorum = trusted_replicas.count() >= replication.quorum(roles.acks);
     let is_vouched_for = |id: u64| {
         !has_quorum
-            && !primary.empty
+            && (!primary.empty || fenced(id).is_some_and(|role| role.empty))
             && primary.epoch != 0
             && markers.get(&id).is_some_and(|marker| *marker != 0)
     };
