@@ -1,9 +1,9 @@
 //! The `holdfast.v1.Agents` gRPC service, through which hosts register, send status reports and receive
 //! assignments.
 
+mod heartbeat_grace;
 mod leases;
 mod orphans;
-mod patience;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +23,11 @@ use types::PartitionId;
 
 use crate::reconciler::ReconcilerState;
 use crate::reconciler::hosts::{HostConnection, RECONNECT_GRACE};
-use patience::Patience;
+use heartbeat_grace::HeartbeatGrace;
 
 /// How long a host may take to send its `HostHello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after the previous message a host counts as silent, unless [`Patience`] adds to that.
+/// How long after the previous message a host counts as silent, unless [`HeartbeatGrace`] adds to that.
 const HEARTBEAT_OVERDUE: Duration = Duration::from_millis(types::limits::HOST_HEARTBEAT_MS * 3 / 2);
 /// Maximum size of a message from a host. The largest is the status report for one service.
 const MAX_REQUEST_BYTES: usize = 4 * 1024 * 1024;
@@ -38,7 +38,7 @@ pub struct Service {
     meta: MetaWriter,
     services: Arc<ReconcilerState>,
     api: crate::Service,
-    patience: Arc<Patience>,
+    heartbeat_grace: Arc<HeartbeatGrace>,
 }
 
 /// Creates the gRPC service for the client port.
@@ -47,7 +47,7 @@ pub fn server(core: Arc<Core>, services: Arc<ReconcilerState>, api: crate::Servi
         meta: MetaWriter { core },
         services,
         api,
-        patience: Arc::default(),
+        heartbeat_grace: Arc::default(),
     };
     AgentsServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
@@ -121,7 +121,7 @@ async fn check_rename(core: &Core, hello: &v1::HostHello) -> Result<(), Status> 
 async fn receive_messages(
     core: Arc<Core>,
     services: Arc<ReconcilerState>,
-    patience: Arc<Patience>,
+    heartbeat_grace: Arc<HeartbeatGrace>,
     host: u64,
     connection: Arc<HostConnection>,
     mut inbound: Streaming<v1::FromHost>,
@@ -138,7 +138,7 @@ async fn receive_messages(
         let limit = if is_silent {
             RECONNECT_GRACE - HEARTBEAT_OVERDUE
         } else {
-            HEARTBEAT_OVERDUE + patience.extra(Instant::now())
+            HEARTBEAT_OVERDUE + heartbeat_grace.extra(Instant::now())
         };
         // A report that is still queued on a replaced connection must not overwrite a newer one.
         let next = tokio::select! {
@@ -158,7 +158,7 @@ async fn receive_messages(
             break;
         };
         if std::mem::take(&mut is_silent) {
-            patience.record_false_alarm(Instant::now());
+            heartbeat_grace.record_false_alarm(Instant::now());
             set_silent(None);
         }
         let hello = match &what {
@@ -334,7 +334,7 @@ impl Agents for Service {
         tokio::spawn(receive_messages(
             core.clone(),
             self.services.clone(),
-            self.patience.clone(),
+            self.heartbeat_grace.clone(),
             host,
             connection.clone(),
             inbound,

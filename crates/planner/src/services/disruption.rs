@@ -168,7 +168,7 @@ pub(super) fn may_disrupt(
 /// Why an instance must keep running whatever the others do.
 enum Protection {
     Maintenance,
-    /// It is leaving, and nobody has taken over its role.
+    /// It is leaving, and no other member has taken over its role.
     LastPrimary,
 }
 

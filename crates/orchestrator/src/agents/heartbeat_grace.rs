@@ -18,11 +18,11 @@ const DRAIN_FACTOR: u32 = 30;
 
 /// How much longer than usual this controller waits for a heartbeat.
 #[derive(Default)]
-pub(super) struct Patience {
+pub(super) struct HeartbeatGrace {
     drained_at: Mutex<Option<Instant>>,
 }
 
-impl Patience {
+impl HeartbeatGrace {
     pub(super) fn extra(&self, now: Instant) -> Duration {
         let drained_at = self.drained_at.lock().unwrap_or(now);
         drained_at.saturating_duration_since(now) / DRAIN_FACTOR
@@ -41,21 +41,21 @@ mod tests {
 
     #[test]
     fn occasional_false_alarms_do_not_add_up() {
-        let patience = Patience::default();
+        let grace = HeartbeatGrace::default();
         let mut now = Instant::now();
         for _ in 0..1000 {
-            assert_eq!(patience.extra(now), Duration::ZERO);
-            patience.record_false_alarm(now);
+            assert_eq!(grace.extra(now), Duration::ZERO);
+            grace.record_false_alarm(now);
             now += Duration::from_secs(1);
         }
     }
 
     #[test]
     fn a_storm_of_false_alarms_adds_a_bounded_time_for_a_minute() {
-        let patience = Patience::default();
+        let grace = HeartbeatGrace::default();
         let now = Instant::now();
-        (0..5000).for_each(|_| patience.record_false_alarm(now));
-        let after = |seconds| patience.extra(now + Duration::from_secs(seconds));
+        (0..5000).for_each(|_| grace.record_false_alarm(now));
+        let after = |seconds| grace.extra(now + Duration::from_secs(seconds));
         assert_eq!(
             [after(0), after(30), after(60)],
             [MAX_EXTRA, MAX_EXTRA / 2, Duration::ZERO]
