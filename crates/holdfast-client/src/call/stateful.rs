@@ -62,7 +62,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// `NotFound` unless the volume is retained; `Refused` if there is no instance to replace.
+    /// `NotFound` unless the volume is retained; `Refused` if there is no instance to replace, or if the
+    /// group's primary would overwrite the volume and the client is not [`Client::forced`].
     pub async fn attach_volume(
         &self,
         service: &ServiceName,

@@ -50,6 +50,9 @@ The volume of the replaced instance is retained.")]
         /// ID or name of the instance to replace [default: the one with the volume's ordinal]
         #[arg(long)]
         instance: Option<InstanceRef>,
+        /// Proceed even if the instance becomes a replica, whose primary overwrites the volume
+        #[arg(long)]
+        force: bool,
     },
     /// Permanently erase a retained volume
     #[command(after_help = "\
@@ -95,7 +98,11 @@ pub async fn run(session: Session, args: Args) -> Result {
             unavailable::warn("the volumes", &list.unavailable);
             session.output.show(&list, |output| table(output, &list.volumes))
         }
-        Command::Attach { target, instance } => attach(&session, &target, instance).await,
+        Command::Attach {
+            target,
+            instance,
+            force,
+        } => attach(&session.forced(force), &target, instance).await,
         Command::Delete { target, yes } => delete(&session, &target, yes).await,
     }
 }

@@ -6,7 +6,7 @@ use node::{KeySpace, ServerError};
 use proto::v1;
 use proto::v1::volumes_server::Volumes;
 use service_machine::command::{AttachVolume, SetInstanceIntent};
-use service_machine::{Change, Instance, InstanceIntent, ServiceRecords, VolumeId, instance_name};
+use service_machine::{Change, GroupId, Instance, InstanceIntent, ServiceRecords, VolumeId, instance_name};
 use tonic::{Request, Response};
 
 use super::listing::{self, Completeness};
@@ -42,6 +42,7 @@ impl Volumes for Service {
     }
 
     async fn attach(&self, request: Request<v1::VolumeRequest>) -> RpcResult<v1::ServiceResponse> {
+        let service = self.for_request(&request);
         let request = request.into_inner();
         let volume = parse_id(&request.volume)?;
         let mut instance = request.instance;
@@ -57,15 +58,14 @@ impl Volumes for Service {
             );
             return Err(refused(RefusalKind::Stale, text).into());
         }
-        if instance == 0 {
-            // A drain or a surge changes the ordinal of a single instance, which is still the obvious target.
-            let space = self.space(&request.namespace, &request.name).await?;
-            let mut instances = view::read_records(&self.core, &space).await?.instances;
-            instances.retain(Instance::holds_ordinal);
-            if let [only] = &instances[..] {
-                instance = only.id;
-            }
+        let space = self.space(&request.namespace, &request.name).await?;
+        let records = view::read_records(&self.core, &space).await?;
+        let holders = records.instances.iter().filter(|other| other.holds_ordinal());
+        // A drain or a surge changes the ordinal of a single instance, which is still the obvious target.
+        if let (0, [only]) = (instance, &holders.take(2).collect::<Vec<_>>()[..]) {
+            instance = only.id;
         }
+        service.check_overwrite(&records, volume, instance)?;
         let change = Change::AttachVolume(AttachVolume { volume, instance });
         self.change(&request.namespace, &request.name, change).await
     }
@@ -99,6 +99,38 @@ impl Service {
         };
         let listing = listing::list(&self.core, spaces, Completeness::Complete, read).await?;
         Ok(listing.items)
+    }
+
+    /// Rejects an attachment after which a primary would overwrite the volume, unless it is forced.
+    fn check_overwrite(
+        &self,
+        records: &ServiceRecords,
+        id: VolumeId,
+        instance: u64,
+    ) -> Result<(), ServerError> {
+        let mut volumes = records.volumes.iter();
+        let Some(volume) = volumes.find(|volume| volume.id == id && !volume.released && !self.force) else {
+            return Ok(());
+        };
+        let own = GroupId {
+            component: volume.component.clone(),
+            shard: volume.shard,
+        };
+        let group = records.instance(instance).map_or(own, Instance::group_id);
+        // A primary that has failed counts too, because it may return until its host is removed.
+        let has_primary = records
+            .groups
+            .get(&group)
+            .and_then(|group| records.instance(group.replication.primary))
+            .is_some_and(|primary| self.core.map().host(primary.host).is_some());
+        if !has_primary {
+            return Ok(());
+        }
+        let text = format!(
+            "an instance with volume {id} would join {group} as a replica, and the primary's data would overwrite \
+             the volume; copy what you need from its directory, then pass --force"
+        );
+        Err(refused(RefusalKind::Stale, text))
     }
 
     fn volumes(&self, space: &KeySpace, records: &ServiceRecords) -> Vec<v1::Volume> {

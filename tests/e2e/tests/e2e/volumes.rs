@@ -22,6 +22,25 @@ update.bake = "0ms"
 traffic.drain = "0ms"
 "#;
 
+/// A primary and a replica, whose role is a file in their data directory.
+const REPLICATED: &str = r#"
+name = "store"
+
+[components.db]
+command = ["example-hello"]
+instances = 2
+ports = { http = 0 }
+volume = {}
+update.bake = "0ms"
+traffic.drain = "0ms"
+roles = { probe = "cat role || echo role=none", period = "200ms", timeout = "30s", failover_after = "1m" }
+
+[components.db.hooks]
+fence = "echo role=none > new && mv new role"
+promote = "echo role=primary > new && mv new role"
+follow = "echo role=replica upstream=$PRIMARY_HOST:$PRIMARY_PORT > new && mv new role"
+"#;
+
 /// A cluster with two hosts, and the service with instance 1 on the first.
 struct Fixture {
     hosts: [Daemon; 2],
@@ -190,6 +209,21 @@ async fn abandoning_the_only_copy_needs_force() -> Result<()> {
     let volumes = cli.json("volume list db")?;
     assert_eq!(volumes["volumes"][0]["expires_wall_ms"], 0);
     assert_eq!(fixture.data(), ["1", "2", "3"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn attaching_a_volume_that_a_primary_would_overwrite_needs_force() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let _host = Daemon::agent(&cluster, HOSTS[0], "a")?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    cli.write("store.toml", REPLICATED)?;
+    cli.check("service apply store.toml --wait", 0, &[])?;
+    cli.check("instance replace store 2", 0, &[])?;
+    await_output(&cli, "volume list store", &["1-2 db-0-1 retained"]).await?;
+    cli.check("volume attach store 1-2", 1, &["overwrite", "--force"])?;
+    cli.check("volume attach store 1-2 --instance 1", 1, &["overwrite"])?;
+    cli.check("volume attach store 1-2 --force", 0, &["with volume 1-2"])?;
     Ok(())
 }
 
