@@ -91,7 +91,7 @@ const DATABASE_ROWS: [(&str, Figure); 8] = {
         ("sessions dropped by a switchover through PgBouncer, worst round", Largest("dropped by switchover", "")),
         ("major upgrade of 1 GB, pause", Median("upgrade pause", "s")),
         ("planning a restore among 500 segments", Median("plan among 500", "s")),
-        ("the same among 500,000, relative", Ratio("plan among 500000", "plan among 500")),
+        ("planning a restore among 500,000 segments, relative", Ratio("plan among 500000", "plan among 500")),
     ]
 };
 
