@@ -51,6 +51,8 @@ sum_struct! {
         pub(crate) first_resharding: Least<u32>,
         pub(crate) next_to_add: Least<u32>,
         pub(crate) next_to_remove: Greatest<u32>,
+        /// It is being abandoned, and has instances that are still to be stopped.
+        pub(crate) abandoned_and_running: usize,
         /// It runs its `dump` hook.
         pub(crate) dumping: usize,
         /// It has uploaded its part of the backup in progress.
@@ -286,6 +288,7 @@ impl Basis {
         let runs_hook =
             task.is_some_and(|task| task.failures == 0 && all.instance(task.instance).is_some_and(is_up));
         let upgrade = group.upgrade.as_ref();
+        let mut members = instances_of(all, Some(group));
         GroupCounts {
             all: 1,
             remnants: 0,
@@ -311,12 +314,19 @@ impl Basis {
             first_resharding: Least((runs(hook::SHARD_ADD) || runs(hook::SHARD_REMOVE)).then_some(shard)),
             next_to_add: Least((is_wanted && !is_active).then_some(shard)),
             next_to_remove: Greatest((!is_wanted && group.stage() != Stage::Removed).then_some(shard)),
+            abandoned_and_running: (group.is_being_abandoned() && members.any(is_running)).into(),
             dumping: runs(hook::DUMP).into(),
             backed_up: is_backed_up.into(),
             next_to_back_up: Least((!is_backed_up && !runs(hook::DUMP)).then_some(shard)),
             first_failed_dump: Least(has_failed_dump.then_some(shard)),
         }
     }
+}
+
+/// Whether an instance runs or is stopping, as far as is known.
+fn is_running(instance: &Instance) -> bool {
+    use InstanceState::*;
+    !matches!(instance.state(), Pending | Offline | Failed | Lost)
 }
 
 /// Whether an instance is starting or stopping.

@@ -27,6 +27,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::change::{ChangePlan, DesiredState, PlanKind, PlanState};
+use service_machine::group::Stage;
 use service_machine::{Group, GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords, Spec};
 
 use crate::driver::Snapshot;
@@ -330,9 +331,7 @@ pub(crate) fn is_remnant(all: &ServiceRecords, group: &Group) -> bool {
         all.instance(*id)
             .is_some_and(|member| member.state() == InstanceState::Lost && !member.holds_ordinal())
     };
-    group.stage() == service_machine::group::Stage::Removed
-        && !group.instances.is_empty()
-        && group.instances.iter().all(is_lost)
+    group.stage() == Stage::Removed && !group.instances.is_empty() && group.instances.iter().all(is_lost)
 }
 
 /// Whether a drain of the instance's host has to wait for the instance.

@@ -22,6 +22,7 @@ mod occupancy;
 mod order;
 mod permit_queue;
 mod queue;
+mod revival;
 mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,8 +33,7 @@ use std::collections::BTreeSet;
 use service_machine::guard::Gate;
 use service_machine::workload::Component;
 use service_machine::{
-    Desired, Group, GroupId, GroupStep, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume,
-    VolumeId,
+    Desired, Group, GroupId, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume, VolumeId,
 };
 
 use crate::census::Census;
@@ -74,6 +74,8 @@ pub(crate) struct Directive {
     pub(crate) abandons: bool,
     /// The service is being deleted, with its data.
     pub(crate) erases: bool,
+    /// All shards of the component that are being abandoned have stopped, so their removal may become final.
+    pub(crate) may_finish_removal: bool,
     /// It is this shard's turn to be added or removed.
     pub(crate) may_reshard: bool,
     /// The service was created from a backup.
@@ -268,13 +270,9 @@ impl GroupPlanner<'_> {
     /// Plans one group, and deducts the instances that it starts from their hosts, for the groups that follow.
     fn plan_one(&mut self, group: &Group, directive: &Directive) -> ServicePlan {
         let Snapshot { all, spec, .. } = self.snapshot;
-        if let Some(group) = order::recreated(all, group, directive) {
-            let groups = vec![GroupStep {
-                group,
-                ..GroupStep::default()
-            }];
+        if let Some(step) = revival::revive(all, group, directive) {
             return ServicePlan {
-                groups,
+                groups: vec![step],
                 ..ServicePlan::default()
             };
         }

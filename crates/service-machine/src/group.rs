@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use types::injected_bug::{self, InjectedBug};
 
+use super::Phase;
 use super::record::Status;
 use super::upgrade::Upgrade;
 
@@ -108,7 +109,7 @@ pub enum Stage {
     Adding = 1,
     /// In service.
     Active = 2,
-    /// Its `shard_remove` hook has not succeeded yet.
+    /// Its `shard_remove` hook has not succeeded yet, or it [is being abandoned](Group::is_being_abandoned).
     Removing = 3,
     /// Its instances are being deleted.
     Removed = 4,
@@ -331,6 +332,16 @@ impl Group {
     /// writes. `spec` is that of its component.
     pub fn lacks_primary(&self, spec: &super::Spec) -> bool {
         spec.roles.is_some() && self.replication.phase() != RolePhase::Serving
+    }
+
+    /// Whether its instances are being stopped for a removal that moves no data. That can still be cancelled.
+    pub fn is_being_abandoned(&self) -> bool {
+        self.stage() == Stage::Removing && self.status.phase() == Phase::Terminating
+    }
+
+    /// Whether other groups see it in their topology.
+    pub fn is_discoverable(&self) -> bool {
+        self.stage() != Stage::Removed && !self.is_being_abandoned()
     }
 }
 

@@ -87,6 +87,24 @@ class RedisTest(ElectedScenarios, RecipeTest):
         service.settle()
         self.assertEqual(lost_writes(self.load.connect, self.load.acknowledged), [])
 
+    def test_aborted_removal_of_a_shard_keeps_its_data(self) -> None:
+        self.deploy(3)
+        guard = '\n[guard]\nrate = { instances = 2, per = "1h" }\n'
+        text = edit(self.recipe(), "shards = 1", "shards = 2") + guard
+        service = Service(self.deployment, "first", text).start()
+        with contextlib.closing(self.connect_to(service.address(shard=1))) as second:
+            second.write(1)
+        before = [member.id for member in service.members(shard=1)]
+        service.command("scale", "--shards", 1, "--force")
+        until(
+            "the rate limit holds the last member",
+            lambda: [member.state for member in service.members(shard=1)].count("offline") == 2,
+        )
+        self.sandbox.output("change", "abort", service.name)
+        service.settle()
+        self.assertEqual([member.id for member in service.members(shard=1)], before)
+        self.assertEqual(lost_writes(lambda: Redis(service.address(shard=1)), [1]), [])
+
     def test_shards_are_independent_and_backed_up_together(self) -> None:
         self.deploy(3)
         service = Service(self.deployment, "first", self.recipe()).start()

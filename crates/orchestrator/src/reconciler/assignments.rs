@@ -6,7 +6,7 @@ use node::KeySpace;
 use planner::components::groups_of;
 use planner::services::{Assignment, GroupAssignment, assignment, erased_directories};
 use proto::v1;
-use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage, Tail, Task};
+use service_machine::group::{BACKUP_OPERATION, RolePhase, Tail, Task};
 use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::workload::{Election, hook};
 use service_machine::{Group, GroupId, InstanceState, ServiceRecords, Spec};
@@ -81,7 +81,7 @@ impl GroupExcerpt {
         });
         GroupExcerpt {
             view: view(records, group),
-            is_discoverable: group.stage() != Stage::Removed,
+            is_discoverable: group.is_discoverable(),
             orders: orders.collect(),
         }
     }
@@ -167,7 +167,7 @@ pub(super) fn for_host(
         fence: Some(fence(records)),
         erase: erased_directories(records, host),
         groups: visible
-            .filter(|group| group.stage() != Stage::Removed || is_own(&group.id))
+            .filter(|group| group.is_discoverable() || is_own(&group.id))
             .map(|group| view(records, group))
             .collect(),
         orders,

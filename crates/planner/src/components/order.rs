@@ -17,7 +17,7 @@ use service_machine::workload::{Election, hook};
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
 use super::Directive;
-use crate::change::{Changes, CommonHolds, is_remnant};
+use crate::change::{Changes, CommonHolds};
 use crate::driver::Snapshot;
 
 /// Maximum number of groups that one step creates.
@@ -92,19 +92,7 @@ pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
     missing
 }
 
-/// Returns a fresh record for a removed shard that is wanted again, if that need not wait for its lost instances. It must if
-/// one of them has the old shard's data, or may still act as its primary.
-pub(super) fn recreated(all: &ServiceRecords, group: &Group, directive: &Directive) -> Option<Group> {
-    let is_wanted = !directive.retires && !directive.erases;
-    let mut members = group.instances.iter().filter_map(|id| all.instance(*id));
-    let may_restart = is_wanted
-        && is_remnant(all, group)
-        && group.replication.term == 0
-        && !members.any(|member| member.pinned);
-    may_restart.then(|| new_group(all, group.id.clone(), 0))
-}
-
-fn new_group(all: &ServiceRecords, id: GroupId, initial_shards: u32) -> Group {
+pub(super) fn new_group(all: &ServiceRecords, id: GroupId, initial_shards: u32) -> Group {
     Group {
         id,
         version: all.service.version,
@@ -130,6 +118,7 @@ pub(super) struct Rules {
     desired: Desired,
     waits_for: Option<String>,
     may_stop: bool,
+    may_finish_removal: bool,
     /// The operation of the backup to which the component contributes.
     backup: Option<u64>,
     /// While a group is being upgraded, the service's latest backup.
@@ -245,6 +234,7 @@ impl<'a> Coordinator<'a> {
                 desired: snapshot.desired(),
                 waits_for: waits_for.map(str::to_owned),
                 may_stop: later.all(|other| is_stopped(&other.name)),
+                may_finish_removal: own.abandoned_and_running == 0,
                 backup: backup.map(|backup| backup.id),
                 last_backup: last_backup(all).filter(|_| own.upgrading > 0).cloned(),
                 holds: changes.common_holds(name),
@@ -296,6 +286,7 @@ impl<'a> Coordinator<'a> {
             retires: retires && (!changes.keeps_size || group.stage() >= Stage::Removing),
             abandons: self.part.is_none(),
             erases: self.rules.desired == Desired::Deleted,
+            may_finish_removal: self.rules.may_finish_removal,
             may_reshard: self.resharding == Some(group.id.shard),
             restores: !self.spec.restore_from.is_empty(),
             backup: None,

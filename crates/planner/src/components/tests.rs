@@ -1,5 +1,6 @@
 //! Tests of services with components, against the real state machine, model agents and a model database.
 
+mod abandoned_shards;
 mod administration;
 mod agenda;
 mod change;

@@ -15,6 +15,10 @@ use crate::reason::Reason;
 /// Deletes the records of removed instances that are known not to be running, and of lost instances whose
 /// host has been removed. An instance that may still be running is kept.
 pub(super) fn delete_finished(context: &Context<'_>, draft: &mut Draft<'_>) {
+    // The removal of the shard may yet be cancelled.
+    if draft.group.is_being_abandoned() {
+        return;
+    }
     let is_deletable = |instance: &&Instance| match instance.state() {
         InstanceState::Pending | InstanceState::Offline | InstanceState::Failed => {
             instance.intent() == InstanceIntent::Gone && !draft.has_transitioned(instance.id)
@@ -59,18 +63,16 @@ pub(super) fn reconcile_count(context: &Context<'_>, draft: &mut Draft<'_>, perm
         }
         Goal::Delete => {
             let is_shard = context.directive.is_some_and(|directive| !directive.erases);
-            for id in draft.ids(|_| true) {
-                remove(
-                    context,
-                    draft,
-                    permits,
-                    id,
-                    if is_shard {
-                        "shard removed"
-                    } else {
-                        "service deleted"
-                    },
-                );
+            let text = if is_shard {
+                "shard removed"
+            } else {
+                "service deleted"
+            };
+            let mut ids = draft.ids(|_| true);
+            // The primary gets the last permit, so that it has every write if the removal is cancelled.
+            ids.sort_by_key(|id| *id == draft.group.replication.primary);
+            for id in ids {
+                remove(context, draft, permits, id, text);
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use service_machine::group::{RolePhase, Stage, Task};
 use service_machine::workload::{Election, hook};
-use service_machine::{Instance, InstanceIntent, InstanceState, instance_name, truncate_text};
+use service_machine::{Instance, InstanceIntent, InstanceState, Phase, instance_name, truncate_text};
 
 use super::{Context, Draft, Goal, Permits, election, upgrade, validation};
 use crate::components::Directive;
@@ -153,11 +153,19 @@ fn advance_stage(context: &Context<'_>, draft: &mut Draft<'_>, directive: &Direc
         }
     }
     let has_started_adding = draft.group.task.is_some();
+    let keeps_data = !has_hook(context, hook::SHARD_REMOVE) || directive.abandons;
     let next = match (draft.group.stage(), directive.retires) {
         (Stage::Adding, false) if !has_hook(context, hook::SHARD_ADD) => Stage::Active,
         (Stage::Removing, false) => Stage::Adding,
         (Stage::Bootstrapping, true) => Stage::Removed,
-        (_, true) if !has_hook(context, hook::SHARD_REMOVE) || directive.abandons => Stage::Removed,
+        (Stage::Removing, true) if draft.group.is_being_abandoned() && directive.may_finish_removal => {
+            Stage::Removed
+        }
+        // This phase makes the next pass stop the instances. `components::revival` explains what follows.
+        (Stage::Adding | Stage::Active | Stage::Removing, true) if keeps_data => {
+            draft.status.set_phase(Phase::Terminating);
+            Stage::Removing
+        }
         // Data may be moving to it, so it finishes joining first.
         (Stage::Adding, true) if has_started_adding => Stage::Adding,
         (Stage::Adding | Stage::Active, true) => Stage::Removing,
@@ -281,7 +289,9 @@ fn needed_hooks(
             Stage::Adding if has_hook(context, hook::SHARD_ADD) => {
                 need(hook::SHARD_ADD, 0, resharder.filter(|_| is_whole || is_running))
             }
-            Stage::Removing => need(hook::SHARD_REMOVE, 0, resharder),
+            Stage::Removing if draft.status.phase() != Phase::Terminating => {
+                need(hook::SHARD_REMOVE, 0, resharder)
+            }
             _ => {}
         }
         let mut finished = draft.group.finished_tasks.iter();
