@@ -1,4 +1,4 @@
-"""Runs the commands of the README's tour and of six pages of the manual against a real cluster.
+"""Runs the commands of the README's tour and of several pages of the manual against a real cluster.
 
     HOLDFAST_BIN=path/to/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
@@ -253,6 +253,12 @@ class ManualTest(unittest.TestCase):
 
     def test_changes(self) -> None:
         self.follow("docs/guides/changes.md")
+
+    def test_workloads(self) -> None:
+        self.follow("docs/guides/workloads.md")
+
+    def test_backup_restore(self) -> None:
+        self.follow("docs/operating/backup-restore.md")
 
     def test_security(self) -> None:
         self.follow("docs/operating/security.md")
