@@ -48,7 +48,7 @@ Examples:
     Status(Target),
     /// Show the decision that an action would get now, without changing anything
     Check(Check),
-    /// Let changes continue after the blast-radius limit has halted them
+    /// Let changes continue after the blast-radius limit has halted them, and clear the count of the rate limit
     #[command(after_help = "\
 Examples:
   holdfast guard status cache   find out why they were halted

@@ -305,12 +305,15 @@ fn rolled_back(awaited: u64, desired: u64, reason: &str) -> String {
     if reason.is_empty() {
         return format!("version {awaited} was rolled back to version {desired}");
     }
-    let summary = format!("version {awaited} failed; rolled back to version {desired}");
-    // Do not say it twice. The reason names the stable version, which need not be the desired one.
-    if reason.starts_with(&summary) {
-        reason.to_owned()
-    } else {
-        format!("{summary}: {reason}")
+    let prefix = format!("version {awaited} failed; rolled back to version ");
+    // The reason names the stable version, which need not be the desired one.
+    let stable = reason
+        .strip_prefix(&prefix)
+        .and_then(|rest| rest.split(' ').next());
+    match stable {
+        Some(stable) if stable == desired.to_string() => reason.to_owned(),
+        Some(_) => format!("{reason}; with the newer settings, that is version {desired}"),
+        None => format!("{prefix}{desired}: {reason}"),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Session;
 use crate::command::confirm::confirm;
 use crate::failure::{Failure, Result};
-use crate::output::size;
+use crate::output::{count, size};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -27,7 +27,7 @@ pub async fn run(session: &Session, name: &str, yes: bool) -> Result {
     let keys = old.unavailable.is_empty().then_some(old.keys);
     if !yes {
         let contents = match keys {
-            Some(keys) => format!("{keys} keys ({})", size(old.live_bytes)),
+            Some(keys) => format!("{} ({})", count(keys as usize, "key"), size(old.live_bytes)),
             None => format!("an unknown number of keys ({})", old.unavailable),
         };
         let what = format!("namespace {name} has {contents}, which will be deleted");

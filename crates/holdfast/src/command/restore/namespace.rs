@@ -4,7 +4,7 @@
 use super::super::Session;
 use super::{Args, replayed};
 use crate::failure::{Failure, Result};
-use crate::output::{Output, cell, date, size, time};
+use crate::output::{Output, cell, count, date, size, time};
 use crate::progress::View;
 use env::Clock;
 use holdfast_client::v1;
@@ -107,7 +107,7 @@ fn progress(status: &v1::NamespaceRestore) -> v1::Progress {
     };
     let text = match status.state() {
         v1::RestoreState::Fetching => format!("% fetching {}", size(status.bytes)),
-        v1::RestoreState::Filling => format!("% writing {} keys", status.keys),
+        v1::RestoreState::Filling => format!("% writing {}", count(status.keys as usize, "key")),
         _ => status.state.clone(),
     };
     v1::Progress {
@@ -148,7 +148,7 @@ fn table(output: &Output, done: &Done) -> String {
     } else if is_service {
         ", with new instances".to_owned()
     } else {
-        format!(", with {} keys", status.keys_restored)
+        format!(", with {}", count(status.keys_restored as usize, "key"))
     };
     rows.push(match status.state() {
         v1::RestoreState::Done => vec![cell("restored as"), cell(format!("{}{with}", done.new_name))],

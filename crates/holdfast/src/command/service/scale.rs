@@ -108,7 +108,13 @@ fn resize(spec: &mut v1::Spec, args: &Scale) -> Result<String> {
             );
         }
     }
-    Ok(format!("{} to {}", component.name, component_size(component)))
+    // The size alone does not mention a single shard.
+    let shard = if args.shards == Some(1) { "1 shard of " } else { "" };
+    Ok(format!(
+        "{} to {shard}{}",
+        component.name,
+        component_size(component)
+    ))
 }
 
 #[cfg(test)]
@@ -123,6 +129,7 @@ mod tests {
         for (line, expected) in [
             ("a 5 --component db", "db to 2 shards of 5 instances"),
             ("a --shards 4 --component db", "db to 4 shards of 3 instances"),
+            ("a --shards 1 --component db", "db to 1 shard of 3 instances"),
             ("a 5", "--component must be one of: db, proxy"),
             (
                 "a 0 --component db",

@@ -246,6 +246,8 @@ fn the_plan_tells_of_a_rollback_that_has_already_ended() {
 fn a_rollback_is_not_reported_twice() {
     let reason = "version 2 failed; rolled back to version 1 (instance failures: 3)";
     assert_eq!(rolled_back(2, 1, reason), reason);
+    let with_settings = format!("{reason}; with the newer settings, that is version 3");
+    assert_eq!(rolled_back(2, 3, reason), with_settings);
 }
 
 #[test]
