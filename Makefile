@@ -147,7 +147,7 @@ test-compat: deps-test released-programs ## check that the data, names and clien
 	@scripts/install-deps.sh recipes
 	cd tests/compat && printf '%s\n' test_*.py | HOLDFAST_BIN=$(abspath $(DEV))/holdfast xargs -n 1 -P $(JOBS) python3 -m unittest
 
-test-manual: deps-test test-binary ## run the commands of the README's tour and of six pages of the manual
+test-manual: deps-test test-binary ## run the commands of the README's tour and of eight pages of the manual
 	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
 
 test-integration: ## run the parts of the long suites that have not passed on this tree: [PARTS="a b"] [FORCE=1] [LIST=1]
