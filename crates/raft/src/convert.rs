@@ -141,7 +141,7 @@ pub fn membership_to_proto(membership: &Membership) -> peer::Membership {
 }
 
 /// Converts a membership from its protobuf form. Rejects empty voter sets, voters that are not members, and
-/// duplicate members.
+/// duplicate members. Release a3f745fc can have stored three voter sets.
 pub fn membership_from_proto(membership: &peer::Membership) -> Result<Membership, Malformed> {
     let what = "membership";
     let mut members = BTreeMap::new();
@@ -160,12 +160,6 @@ pub fn membership_from_proto(membership: &peer::Membership) -> Result<Membership
     let configs: Vec<BTreeSet<u64>> = configs
         .map(|set| set.replicas.iter().copied().collect())
         .collect();
-    if configs.len() > 2 {
-        return Err(Malformed {
-            what,
-            reason: format!("{} voter sets, expected at most 2", configs.len()),
-        });
-    }
     if configs.iter().any(BTreeSet::is_empty) {
         return Err(Malformed {
             what,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
-use openraft::{ChangeMembers, RaftMetrics};
+use openraft::{ChangeMembers, Precondition, RaftMetrics};
 use tokio::time::{Instant, sleep, timeout};
 use types::limits::TRANSFER_LAG_ENTRIES;
 use types::{NodeId, ReplicaId};
@@ -228,13 +228,29 @@ pub(crate) async fn set_voters(group: &Group, voters: BTreeSet<ReplicaId>) -> Re
         return Err(MembershipError::Invalid("the voter set must not be empty".into()));
     }
     let voters = voters.into_iter().map(|replica| replica.0).collect();
-    change(
-        group,
-        group
-            .raft
-            .change_membership(ChangeMembers::ReplaceAllVoters(voters), true),
-    )
-    .await
+    change(group, replace_voters(group, voters)).await
+}
+
+/// Ends an unfinished joint configuration first, unless `voters` is one of its sets. openraft would otherwise append an
+/// entry with three voter sets, which earlier releases cannot read.
+async fn replace_voters(group: &Group, voters: BTreeSet<u64>) -> ChangeResult {
+    let replace = |voters, last_membership_log_id| {
+        let is_unchanged = Precondition::LastMembershipLogId {
+            last_membership_log_id,
+        };
+        let voters = ChangeMembers::ReplaceAllVoters(voters);
+        group.raft.change_membership_if(voters, true, [is_unchanged])
+    };
+    let current = group.server.borrow_watched().membership_config.clone();
+    let mut log_id = *current.log_id();
+    let sets = current.get_joint_config();
+    if sets.len() > 1 && !sets.contains(&voters) {
+        // The leader stays a voter, so that it can go on.
+        let own = sets.iter().rfind(|set| set.contains(&group.replica.0));
+        let set = own.or(sets.last()).cloned().unwrap_or_default();
+        log_id = Some(replace(set, log_id).await?.log_id);
+    }
+    replace(voters, log_id).await
 }
 
 /// Removes a learner. Succeeds if the replica is not a member.
@@ -283,9 +299,8 @@ fn membership_error(error: ClientWriteError<TypeConfig>) -> MembershipError {
         }
         // Another change is in progress, or the leader has not yet committed an entry of its own term.
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
-        | ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
-            MembershipError::InProgress
-        }
+        | ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_))
+        | ClientWriteError::PreconditionFailed(_) => MembershipError::InProgress,
         other => MembershipError::Invalid(other.to_string()),
     }
 }

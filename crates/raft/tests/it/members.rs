@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use prost::Message;
+use proto::peer;
 use raft::{Replica, convert};
 use types::{NodeId, ReplicaId};
 
@@ -190,6 +192,51 @@ async fn hung_member_does_not_block_membership_change() {
     );
     let expected: BTreeSet<ReplicaId> = rest.iter().map(|n| replica_of(*n)).collect();
     assert_eq!(members(&leading), (expected, BTreeSet::new()));
+}
+
+/// A change that was interrupted leaves a joint configuration, and the next one may be for yet other voters.
+#[tokio::test(start_paused = true)]
+async fn change_out_of_a_joint_configuration_stores_no_third_voter_set() {
+    let (cluster, links) = Cluster::linked(7, 3, relaxed_timing()).await;
+    let leader = cluster.wait_leader().await;
+    let leading = cluster.replica(leader);
+    for n in 4..=7 {
+        cluster.join(&leading, n).await;
+    }
+    let voters = |others: [u64; 2]| -> BTreeSet<ReplicaId> {
+        others.into_iter().chain([leader]).map(replica_of).collect()
+    };
+    partition_nodes(&links, &[4, 5], &[1, 2, 3]);
+    let first = tokio::time::timeout(Duration::from_millis(50), leading.set_voters(voters([4, 5])));
+    assert!(first.await.is_err());
+    links.heal_all();
+    cluster.put_with_retry("joint", "1").await;
+    assert!(leading.status().is_joint);
+
+    retry_change(|| leading.set_voters(voters([6, 7]))).await;
+    assert_eq!(members(&leading).0, voters([6, 7]));
+    for index in 1..=leading.status().last_log {
+        let stored = cluster.disks[&leader].entry(replica_of(leader), index, false);
+        let entry = peer::Entry::decode(stored.unwrap()).unwrap();
+        if let Some(peer::entry::Payload::Membership(membership)) = entry.payload {
+            assert!(membership.configs.len() <= 2, "{membership:?}");
+        }
+    }
+}
+
+#[test]
+fn stored_membership_with_three_voter_sets_is_readable() {
+    let stored = peer::Membership {
+        configs: (1..=3).map(|id| peer::VoterSet { replicas: vec![id] }).collect(),
+        members: (1..=3)
+            .map(|id| peer::Member {
+                replica: id,
+                node: id,
+            })
+            .collect(),
+    };
+    let membership = convert::membership_from_proto(&stored).unwrap();
+    assert_eq!(convert::membership_to_proto(&membership), stored);
 }
 
 /// Retries a membership change on the current leader until it succeeds.
