@@ -24,7 +24,10 @@ impl Invariant for Committed {
     }
 
     fn check(&mut self, view: &ClusterView<'_>) -> Result<(), String> {
-        for open in view.changed {
+        // Only the leader is sure to know the voters that have committed an entry, so it goes first.
+        let mut changed: Vec<&OpenReplica> = view.changed.iter().collect();
+        changed.sort_by_key(|open| !open.status.is_leader);
+        for open in changed {
             let host = &view.hosts[open.host_index];
             let previous = self.quorums.insert(open.replica, open.status.quorums.clone());
             let previous = previous.unwrap_or_default();
@@ -35,6 +38,7 @@ impl Invariant for Committed {
             }
             let entries = self.entries.entry(open.partition).or_default();
             let from = (*checked).max(host.disk.purged(open.replica)) + 1;
+            *checked = committed;
             for index in from..=committed {
                 // The entry was purged, or is covered by a snapshot that is still being installed.
                 let Some(data) = host.disk.entry(open.replica, index, false) else {
@@ -42,6 +46,14 @@ impl Invariant for Committed {
                 };
                 let hash = xxh3_64(&data);
                 match entries.get(&index) {
+                    // A follower reports the commit while its conflicting entry still awaits truncation. That is
+                    // checked again, and must have been replaced by the time it is applied.
+                    Some(first)
+                        if *first != hash && !open.status.is_leader && index > open.status.applied =>
+                    {
+                        *checked = index - 1;
+                        break;
+                    }
                     Some(first) if *first != hash => {
                         return Err(format!(
                             "replica {} of partition {} committed a conflicting entry at index {index}",
@@ -55,7 +67,6 @@ impl Invariant for Committed {
                     }
                 }
             }
-            *checked = committed;
         }
         Ok(())
     }

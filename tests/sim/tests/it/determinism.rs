@@ -126,6 +126,8 @@ regression_seeds! {
     seed_50: ["--seeds", "50..51"];
     // A replica that was removed during a network partition reached a higher term and was never deleted.
     seed_39: ["--seeds", "39..40", "--workloads", "moves,append", "--faults", "kill,cut,refuse"];
+    // The checker read a follower's conflicting entry before it had been truncated.
+    seed_102: ["--seeds", "102..103"];
 }
 
 /// Runs the saved regression plans, each named after the scenario that it reproduces.
