@@ -45,6 +45,31 @@ pub fn expected_voters(machines: &[&str], requested: usize) -> usize {
     }
 }
 
+/// Whether a group with voters in these zones survives the loss of one that no `requested` voters on the machines would.
+/// It then does not grow, because of [`check_zones`].
+pub fn growth_costs_a_zone(machines: &[&str], voters: &[&str], requested: usize) -> bool {
+    let outside = |zones: &[&str], lost: &str| zones.iter().filter(|zone| **zone != lost).count();
+    let mut named = machines.iter().filter(|zone| !zone.is_empty());
+    named.any(|lost| {
+        is_majority(outside(voters, lost), voters.len())
+            && !is_majority(outside(machines, lost).min(requested), requested)
+    })
+}
+
+/// Whether a group of five keeps its voter in the zone `lost`, beside voters in the zones `others`. It does if that zone
+/// has another, and each of the `spares` would give a different one the majority.
+pub fn keeps_lost_voter(lost: &str, others: &[&str], spares: &[&str]) -> bool {
+    let voters_in = |zone: &str| {
+        others
+            .iter()
+            .filter(|other| **other == zone && !zone.is_empty())
+            .count()
+    };
+    others.len() == 4
+        && voters_in(lost) > 0
+        && spares.iter().all(|spare| *spare != lost && voters_in(spare) == 2)
+}
+
 /// *Target*: no group shrinks below the `expected` number of voters, however many nodes are unreachable.
 pub fn check_target(before: &[Voter], after: &[Voter], expected: usize) -> Result<(), String> {
     if after.len() < before.len().min(expected) {
@@ -160,5 +185,26 @@ mod tests {
         let before = [voters("aabbc")];
         assert_eq!(check_authority(&before, |replica| replica <= 3), Ok(()));
         assert!(check_authority(&before, |replica| replica <= 2).is_err());
+    }
+
+    #[test]
+    fn a_group_stays_small_only_for_a_zone_that_it_survives() {
+        let machines = ["a", "a", "a", "b", "b"];
+        assert!(growth_costs_a_zone(&machines, &["a", "b", "b"], 5));
+        assert!(!growth_costs_a_zone(&machines, &["a", "a", "b"], 5));
+        assert!(!growth_costs_a_zone(
+            &["a", "a", "b", "b", "c"],
+            &["a", "b", "c"],
+            5
+        ));
+    }
+
+    #[test]
+    fn a_lost_voter_is_kept_only_if_every_spare_would_make_a_majority() {
+        let others = ["a", "b", "b", "c"];
+        assert!(keeps_lost_voter("a", &others, &["b"]));
+        assert!(!keeps_lost_voter("a", &others, &["b", "c"]));
+        assert!(!keeps_lost_voter("c", &["a", "a", "b", "b"], &["b"]));
+        assert!(!keeps_lost_voter("a", &["a", "b"], &["b"]));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use checker::membership::survives_every_zone;
+use checker::membership::{growth_costs_a_zone, survives_every_zone};
 use machine::record::meta::{ClusterMap, NodeState};
 use raft::ReplicaStatus;
 use types::PartitionId;
@@ -85,7 +85,24 @@ fn placement_gap(
     status: &ReplicaStatus,
 ) -> Option<String> {
     let promise = world.promises.of(partition);
-    if status.is_joint || status.voters.len() != promise.voters {
+    let mut zones = Vec::new();
+    for (_, node) in &status.voters {
+        match world
+            .controllers
+            .iter()
+            .find(|controller| controller.id() == node.0)
+        {
+            Some(controller) => zones.push(controller.zone.as_str()),
+            None => return Some(format!("has a voter on node {node}, which is gone")),
+        }
+    }
+    let machines = world
+        .controllers
+        .iter()
+        .map(|controller| controller.zone.as_str());
+    let stays_at_three =
+        zones.len() == 3 && growth_costs_a_zone(&machines.collect::<Vec<_>>(), &zones, promise.voters);
+    if status.is_joint || (zones.len() != promise.voters && !stays_at_three) {
         return Some(format!(
             "has the voters {:?}, but needs {}",
             status.quorums, promise.voters
@@ -100,17 +117,6 @@ fn placement_gap(
         .find(|replica| replica.voter != is_voter(replica.id))
     {
         return Some(format!("has yet to adopt {replica:?}"));
-    }
-    let mut zones = Vec::new();
-    for (_, node) in &status.voters {
-        match world
-            .controllers
-            .iter()
-            .find(|controller| controller.id() == node.0)
-        {
-            Some(controller) => zones.push(controller.zone.as_str()),
-            None => return Some(format!("has a voter on node {node}, which is gone")),
-        }
     }
     let is_weak = promise.survives_every_zone && !survives_every_zone(&zones);
     is_weak.then(|| format!("has its voters in the zones {zones:?}"))

@@ -17,8 +17,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use checker::membership::keeps_lost_voter;
 use futures::future::join_all;
-use machine::record::meta::SlotMap;
+use machine::record::meta::{NodeState, SlotMap};
 use proto::v1;
 use proto::v1::cluster_client::ClusterClient;
 use proto::v1::snapshots_client::SnapshotsClient;
@@ -214,7 +215,9 @@ impl<'a> Survival<'a> {
         self.wait("the repair of destroyed voters", |world| {
             let mut groups = voters_by_leader(world).into_iter();
             let is_waiting = |(_, voters): &(PartitionId, Vec<u64>)| {
-                voters.len() <= living && voters.iter().any(|node| destroyed.contains(node))
+                voters.len() <= living
+                    && voters.iter().any(|node| destroyed.contains(node))
+                    && !is_repair_held_back(world, voters, &destroyed)
             };
             groups.find(is_waiting).map_or(Ok(()), |(partition, voters)| {
                 Err(format!("partition {partition} has voters on nodes {voters:?}"))
@@ -356,6 +359,30 @@ fn namespaces(partitions: u32) -> BTreeMap<PartitionId, &'static str> {
         }
     }
     found
+}
+
+/// Whether these voters do without a replacement for the only one of them that is `destroyed`.
+fn is_repair_held_back(world: &World, voters: &[u64], destroyed: &[u64]) -> bool {
+    // A destroyed node's controller may have been replaced, so only the map still has its zone.
+    let mut cores = world
+        .controllers
+        .iter()
+        .filter_map(|controller| controller.core());
+    let Some(map) = cores
+        .find(|core| core.leads(PartitionId::META))
+        .map(|core| core.map())
+    else {
+        return false;
+    };
+    let zones = |is_voter: bool, is_destroyed: bool| -> Vec<&str> {
+        let nodes = map.nodes.iter().filter(|node| {
+            node.state() != NodeState::Removed
+                && voters.contains(&node.id) == is_voter
+                && destroyed.contains(&node.id) == is_destroyed
+        });
+        nodes.map(|node| node.zone.as_str()).collect()
+    };
+    matches!(zones(true, true)[..], [lost] if keeps_lost_voter(lost, &zones(true, false), &zones(false, false)))
 }
 
 /// The nodes of each partition's voters, as a replica that claims to lead it knows them.
