@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use checker::history::Outcome;
 use checker::snapshots::{self, Job, Operation, Request, Response, TakeRequest};
 use etcd_client::Client as Etcd;
+use machine::record::meta::Location;
 use proto::v1;
 use proto::v1::cluster_client::ClusterClient;
 use serde::{Deserialize, Serialize};
@@ -158,7 +159,7 @@ impl EtcdWorkload for Snapshots {
                 let status = client.status().await.map_err(|error| classify_error(&error))?;
                 Ok(Response::AppliedIndex {
                     revision: status.header().map_or(0, |header| header.revision()),
-                    index: status.raft_index(),
+                    index: partition_index(status.raft_index()),
                 })
             }
             Request::Take(_) | Request::Pin(_) | Request::Prune => {
@@ -166,6 +167,15 @@ impl EtcdWorkload for Snapshots {
             }
         }
     }
+}
+
+/// The partition's own log index. The etcd API adds an offset if the slot has moved, as it can before the namespace exists.
+fn partition_index(reported: u64) -> u64 {
+    let moved_once = Location {
+        epoch: 1,
+        ..Location::default()
+    };
+    reported % moved_once.continuous_index(0)
 }
 
 fn padded(mut request: checker::revision::Request) -> checker::revision::Request {
