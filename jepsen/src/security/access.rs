@@ -71,6 +71,7 @@ fn rules(workload: &str) -> Vec<v1::AccessRule> {
         ],
         "balancer" | "moves" => vec![rule("read write", "cluster", "")],
         "services" => vec![rule("read apply operate delete", "services", workload)],
+        "tasks" => vec![rule("read apply operate", "services", workload)],
         "groups" => vec![
             rule("read apply operate", "services", workload),
             rule("read operate", "hosts", ""),
