@@ -38,6 +38,8 @@ pub(super) struct Order {
     /// The instances that were replaced while they were down, under any plan or none. One that becomes ready again is
     /// surplus, so stopping it is no step, although its permit names an update if its version is old.
     surplus: BTreeSet<u64>,
+    /// Whether the plan is an update, or has superseded one. That can be unfinished although all instances are updated.
+    is_updating: bool,
 }
 
 fn open_rollout(records: &Records) -> Option<(&Plan, (u64, u64))> {
@@ -94,13 +96,8 @@ impl Order {
             return Ok(());
         };
         self.observe(plan.id, target, transition);
-        check_roles(
-            rules,
-            transition,
-            &stopped,
-            target,
-            self.past_gate.contains(DATABASE),
-        )?;
+        let is_in_first_update_wave = self.is_updating && !self.past_gate.contains(DATABASE);
+        check_roles(rules, transition, &stopped, target, is_in_first_update_wave)?;
         // An instance that is not ready needs no permit, so only its version shows that its step has begun.
         let is_updated = |member: &&Member| {
             member.runs == target
@@ -126,14 +123,17 @@ impl Order {
         if self.plan != plan {
             let members = before.members.iter();
             let unready = members.clone().filter(|member| member.state != State::Ready);
+            let is_superseded = |old: &Plan| old.id == self.plan && !old.is_done;
             *self = Order {
                 plan,
                 original: members.map(|member| member.id).collect(),
                 inherited: unready.map(|member| member.id).collect(),
                 surplus: std::mem::take(&mut self.surplus),
+                is_updating: self.is_updating && before.plans.iter().any(is_superseded),
                 ..Order::default()
             };
         }
+        self.is_updating |= before.members.iter().any(|member| member.runs.0 != target.0);
         let shards = before.shards.iter().chain(&after.shards);
         self.primaries.extend(shards.map(|shard| shard.primary));
         for member in after
@@ -243,7 +243,7 @@ fn check_roles(
     Transition { before, after, .. }: &Transition<'_>,
     stopped: &[&Member],
     target: (u64, u64),
-    is_past_gate: bool,
+    is_in_first_update_wave: bool,
 ) -> Result<(), String> {
     for shard in &after.shards {
         let Some(primary) = after.member(shard.primary) else {
@@ -268,9 +268,7 @@ fn check_roles(
         // A primary that has a permit is restarted for an eviction, and not as a step.
         let begins = shard.is_handing_over && !was_handing_over && primary.permit.is_none();
         // A restart that joins an unfinished update leaves a primary that has the new version in the first wave.
-        let is_exposed = !is_past_gate
-            && primary.runs.0 == target.0
-            && before.members.iter().any(|member| member.runs.0 != target.0);
+        let is_exposed = is_in_first_update_wave && primary.runs.0 == target.0;
         if begins
             && !is_exposed
             && !must_yield(rules, before, primary)

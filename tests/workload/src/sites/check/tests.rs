@@ -247,6 +247,31 @@ fn a_primary_is_restarted_last_and_after_a_switchover() {
 }
 
 #[test]
+fn a_primary_stays_in_its_wave_only_if_a_restart_joins_an_unfinished_update() {
+    let restart_after_update = |is_done| {
+        let updated = Run::new().restart(&[0, 1, 2, 3, 4, 5, 6]);
+        let restarting = updated.commit(|records| {
+            records.plans.push(Plan {
+                id: 2,
+                rolls_out: Some((NEW.0, 1)),
+                ..records.plans[0].clone()
+            });
+            records.plans[0].is_open = false;
+            records.plans[0].is_done = is_done;
+        });
+        restarting.commit(|records| {
+            records.shards = vec![Shard {
+                primary: 0,
+                in_sync: vec![1, 2],
+                is_handing_over: true,
+            }]
+        })
+    };
+    restart_after_update(false).expect("");
+    restart_after_update(true).expect("before its replica 1");
+}
+
+#[test]
 fn plans_stay_visible_and_start_nothing_while_paused() {
     let plan = |change: fn(&mut Plan)| Run::new().commit(|records| change(&mut records.plans[0]));
     plan(|plan| plan.is_paused = true)
