@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use checker::history::{Operation, Outcome};
 use checker::linear::{self, Model};
-use checker::register::{Response, Request, Register};
+use checker::register::{Register, Request, Response};
 use numbers::SplitMix64;
 
 #[path = "../../src/numbers.rs"]
@@ -146,7 +146,7 @@ fn valid_history(length: u64, keys: u64, unknown: u64, rng: &mut SplitMix64) -> 
     let spread = 1 + rng.below(20);
     let one = |index: u64| {
         let key = rng.below(keys);
-let request = random_request(4, rng);
+        let request = random_request(4, rng);
         let state = values.get(&key).copied();
         let response = match request {
             Request::Read => Response::Value(state),
@@ -200,7 +200,7 @@ fn mutate(history: &mut Vec<Op>, rng: &mut SplitMix64) {
 fn random_history(length: u64, rng: &mut SplitMix64) -> Vec<Op> {
     let one = |client| {
         let call_ns = rng.below(16);
-let request = random_request(3, rng);
+        let request = random_request(3, rng);
         Op {
             client,
             node: 1,
