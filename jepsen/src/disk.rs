@@ -11,6 +11,7 @@
 
 pub mod faults;
 mod files;
+mod names;
 mod undo;
 mod wire;
 

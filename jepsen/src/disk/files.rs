@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::faults::{DiskFaults, FailingOp};
+use super::names::Names;
 use super::undo::{DirChange, Journal};
 use super::wire::{Reply, Request, RequestHeader, SET_MODE, SET_SIZE, opcode};
 
@@ -28,8 +29,7 @@ enum OpenHandle {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Last known location of each inode: its parent directory and its name there.
-    locations: HashMap<u64, (u64, OsString)>,
+    names: Names,
     open: HashMap<u64, (u64, OpenHandle)>,
     last_handle: u64,
     retained_count: u64,
@@ -74,7 +74,7 @@ impl FaultyFs {
     pub fn lose_power(&self, rng: &mut workload::random::RandomStream) -> (u64, u64) {
         let mut state = self.state.lock();
         self.faults.lock().powered_off = true;
-        state.locations.clear();
+        state.names.clear();
         state.journal.lose_unsynced(rng)
     }
 
@@ -86,7 +86,7 @@ impl FaultyFs {
     /// Deletes all files permanently. The process that had them open must be dead.
     pub fn wipe(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.locations.clear();
+        state.names.clear();
         state.open.clear();
         state.journal = Journal::default();
         for parent_dir in [&self.backing_dir, &self.retained_dir] {
@@ -148,7 +148,7 @@ impl FaultyFs {
         let mut names = Vec::new();
         let mut at = node;
         while at != ROOT {
-            let (parent_dir, name) = state.locations.get(&at).ok_or_else(|| error(libc::ENOENT))?;
+            let (parent_dir, name) = state.names.any(at).ok_or_else(|| error(libc::ENOENT))?;
             names.push(name);
             at = *parent_dir;
         }
@@ -166,9 +166,7 @@ impl FaultyFs {
         path: &Path,
     ) -> io::Result<(u64, Metadata)> {
         let metadata = path.symlink_metadata()?;
-        state
-            .locations
-            .insert(metadata.ino(), (parent_dir, name.to_owned()));
+        state.names.insert(metadata.ino(), parent_dir, name);
         Ok((metadata.ino(), metadata))
     }
 
@@ -387,10 +385,12 @@ impl FaultyFs {
         self.check_power()?;
         let mut state = self.state.lock();
         let from = self.path(&state, parent_dir)?.join(name);
-        if from.symlink_metadata()?.is_dir() && std::fs::read_dir(&from)?.next().is_some() {
+        let metadata = from.symlink_metadata()?;
+        if metadata.is_dir() && std::fs::read_dir(&from)?.next().is_some() {
             return Err(error(libc::ENOTEMPTY));
         }
         let kept = self.retain(&mut state, &from)?;
+        state.names.remove(metadata.ino(), parent_dir, name);
         state
             .journal
             .record_dir_change(vec![parent_dir], DirChange::Removed { from, kept });
@@ -408,10 +408,14 @@ impl FaultyFs {
         let mut state = self.state.lock();
         let from = self.path(&state, header.node)?.join(old);
         let to = self.path(&state, parent_dir)?.join(new);
-        let replaced = to.symlink_metadata().is_ok();
-        let kept = replaced.then(|| self.retain(&mut state, &to)).transpose()?;
+        let mut kept = None;
+        if let Ok(replaced) = to.symlink_metadata() {
+            kept = Some(self.retain(&mut state, &to)?);
+            state.names.remove(replaced.ino(), parent_dir, new);
+        }
         std::fs::rename(&from, &to)?;
-        self.record_inode(&mut state, parent_dir, new, &to)?;
+        let (node, _) = self.record_inode(&mut state, parent_dir, new, &to)?;
+        state.names.remove(node, header.node, old);
         let name = DirChange::Renamed { from, to, kept };
         state
             .journal
@@ -426,7 +430,7 @@ impl FaultyFs {
         let mut state = self.state.lock();
         let path = self.path(&state, parent_dir)?.join(name);
         std::fs::hard_link(self.path(&state, node)?, &path)?;
-        let metadata = path.symlink_metadata()?;
+        let (_, metadata) = self.record_inode(&mut state, parent_dir, name, &path)?;
         state
             .journal
             .record_dir_change(vec![parent_dir], DirChange::Created(path));
@@ -447,6 +451,33 @@ mod tests {
     use workload::random::RandomStream;
 
     use super::*;
+
+    /// Checkpoints link a database's tables, and one is deleted while another is read.
+    #[test]
+    fn linked_file_opens_after_its_last_used_name_is_removed() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let [behind, kept] = ["behind", "kept"].map(|name| dir.path().join(name));
+        for parent_dir in [&behind, &kept] {
+            std::fs::create_dir(parent_dir).expect("create directory");
+        }
+        std::fs::write(behind.join("read"), "table").expect("write file");
+        std::fs::hard_link(behind.join("read"), behind.join("removed")).expect("link");
+        let node = behind.join("read").metadata().expect("stat").ino();
+        let files = FaultyFs::new(behind, kept, DiskFaults::new(1, 1));
+        for name in ["read", "removed"] {
+            files.lookup(ROOT, OsStr::new(name)).expect("look up");
+        }
+        files.remove(ROOT, OsStr::new("removed")).expect("remove");
+        files.attributes(node).expect("stat by the other name");
+        files.open(node).expect("open by the other name");
+
+        files.remove(ROOT, OsStr::new("read")).expect("remove");
+        assert!(
+            files
+                .open(node)
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        );
+    }
 
     #[test]
     fn power_loss_after_wipe_restores_nothing() {
