@@ -1,7 +1,7 @@
 //! Replica placement: plans changes to each partition's desired replicas in the cluster map.
 //!
-//! Each partition gets the first [repair] that applies, the meta partition first and then the weakest. Replicas are
-//! [rebalanced](rebalance) only when no other change is in flight. Module [choose] selects the nodes for both: zones first,
+//! Each partition gets the first repair that applies, the meta partition first and then the weakest. Replicas are
+//! rebalanced only when no other change is in flight. Module `choose` selects the nodes for both: zones first,
 //! load second. Partition leaders then carry the changes out through [`crate::membership`].
 //!
 //! Invariants, checked by the property tests in `placement/tests`:
