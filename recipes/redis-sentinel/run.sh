@@ -27,7 +27,11 @@ other_primary() {
     [ -z "$host" ] || [ "$(resolve "$host") $port" = "$me" ] || echo "$(resolve "$host") $port"
 }
 
-# Sentinel knows a primary only by its address, which changes with each Pod. This replaces `former` with the new one,
+# The file `addresses` has those at which the Sentinels may know this server as their primary. An election can come at any
+# time, so each start records its own. Once the Sentinels name the current one, the probe drops the others.
+is_mine() { grep -qxF "$1" addresses; }
+
+# Sentinel knows a primary only by its address, which changes with each Pod. This replaces a former one with the new one,
 # in the hello message by which Sentinels announce a failover to each other. The next epoch makes them all accept it, unless a
 # later failover wins. It succeeds once they name this server, or once this server follows the one that they name.
 announce_address() {
@@ -37,8 +41,7 @@ END
     case "$host $port" in
         " ") return 1 ;;
         "$me") return ;;
-        "$former") ;;
-        *) replicate "$host" "$port"; return ;;
+        *) is_mine "$host $port" || { replicate "$host" "$port"; return; } ;;
     esac
     id=$(sentinel myid) || return
     sender=$(resolve "$sentinel_host"),$sentinel_port,$id
@@ -54,20 +57,24 @@ END
 start() {
     upstream=$me
     [ ! -e server.conf ] || upstream=$(sed -n 's/^replicaof //p' server.conf)
-    # The address at which the Sentinels last knew this server as their primary, if it still was one when it stopped.
-    former=$(cut -d ' ' -f 3,4 elected 2>/dev/null) || true
-    [ -z "$upstream" ] && [ -n "$former" ] || former=$me
+    if [ -n "$upstream" ]; then
+        echo "$me" >addresses
+    else
+        # Version 1 of the recipe has only the address in `elected`.
+        [ -e addresses ] || cut -d ' ' -f 3,4 elected >addresses 2>/dev/null || true
+        is_mine "$me" || echo "$me" >>addresses
+    fi
     # A former primary stays down for a while, so that Sentinel promotes a replica with newer data.
     for _ in 1 2 3 4 5 6 7 8 9 10; do
         primary=$(elected_primary)
-        [ "$primary" = "$me" ] || [ "$primary" = "$former" ] || break
+        is_mine "$primary" || break
         sleep 1
     done
     [ -n "$primary" ] || primary=$(other_primary)
-    case $primary in
-        "" | "$me" | "$former") ;;
-        *) [ ! -e server.conf ] || upstream=$primary ;;
-    esac
+    if [ -n "$primary" ] && [ -e server.conf ] && ! is_mine "$primary"; then
+        upstream=$primary
+        echo "$me" >addresses
+    fi
     umask 077
     {
         server_config
@@ -77,7 +84,7 @@ start() {
     mv server.conf.new server.conf
     if [ -n "$upstream" ]; then
         (await_link >/dev/null 2>&1 &)
-    elif [ "$former" != "$me" ]; then
+    elif grep -qvxF "$me" addresses; then
         # The Sentinels may start later than this server.
         (until announce_address; do sleep 1; done >/dev/null 2>&1 &)
     fi
@@ -104,7 +111,10 @@ FIELDS
         { read -r cached epoch _ <elected; } 2>/dev/null || cached=
         if [ "$cached" != "$id" ]; then
             epoch=$(elected | awk -v me="$me" '$2 " " $3 == me { print $1 }')
-            [ -z "$epoch" ] || echo "$id $epoch $me" >elected
+            if [ -n "$epoch" ]; then
+                echo "$id $epoch $me" >elected
+                echo "$me" >addresses
+            fi
         fi
         echo "role=primary position=$position epoch=${epoch:-0}"
     fi

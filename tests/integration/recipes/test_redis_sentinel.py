@@ -126,6 +126,20 @@ class SentinelTest(RecipeTest):
         self.load.start()
         self.assert_nothing_lost()
 
+    def test_primary_moves_before_a_probe_has_recorded_its_election(self) -> None:
+        self.start()
+        service = self.service
+        self.pause_load()
+        old = service.primary()
+        for host in self.sandbox.hosts:
+            self.sandbox.kill_host(host)
+        (service.home(old) / "data/elected").unlink(missing_ok=True)
+        self.deployment.move_hosts()
+        until("the primary has moved", lambda: service.primary().addresses != old.addresses)
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+
     def test_planned_changes_lose_nothing(self) -> None:
         self.start()
         service = self.service
