@@ -20,6 +20,15 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(180);
 /// The client ports that are tried for the controller. They lie below those that agents assign.
 const BASE_PORTS: std::ops::Range<u16> = 17_000..19_000;
 
+/// Stops a Pod's processes, except one that runc is just starting for a probe. While that one is stopped, the runtime
+/// starts no other command in the container, so nothing could end the freeze.
+const FREEZE_POD: &str = r#"kill -STOP -1 || exit
+for process in /proc/[0-9]*; do
+    if read -r name <"$process/comm"; then
+        case $name in runc:*) kill -CONT "${process#/proc/}" ;; esac
+    fi
+done 2>/dev/null || true"#;
+
 /// A running cluster, whose processes end with [`Cluster::stop`].
 pub struct Cluster {
     pub directory: PathBuf,
@@ -160,7 +169,7 @@ impl Cluster {
             vec![chosen.id]
         });
         for id in &self.frozen {
-            self.signal_pod(*id, "STOP").await?;
+            self.run_in_pod(*id, FREEZE_POD).await?;
         }
         Ok(())
     }
@@ -169,13 +178,12 @@ impl Cluster {
     pub async fn power_on(&mut self) -> Result<(), String> {
         for id in std::mem::take(&mut self.frozen) {
             // The command ends with its Pod.
-            let _ = self.signal_pod(id, "KILL").await;
+            let _ = self.run_in_pod(id, "kill -KILL -1").await;
         }
         self.start_agents().map_err(|error| error.to_string())
     }
 
-    async fn signal_pod(&self, instance: u64, signal: &str) -> Result<String, String> {
-        let script = format!("kill -{signal} -1");
+    async fn run_in_pod(&self, instance: u64, script: &str) -> Result<String, String> {
         self.run(&[
             "instance",
             "exec",
@@ -184,7 +192,7 @@ impl Cluster {
             "--",
             "sh",
             "-c",
-            &script,
+            script,
         ])
         .await
     }
