@@ -46,7 +46,9 @@ for name in "${names[@]}"; do
     row="| \`$name\` | **not found** | |"
     tiers=("" --messages) workloads=()
     case $name in
-        erased-by-omission | fence-ignored) workloads=(--workloads services) ;;
+        orders-before-step | fence-ignored | numbers-not-sent | failures-reset | erased-by-omission)
+            workloads=(--workloads services)
+            ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
         lease-* | slot-clock-jumps) tiers=("") workloads=(--workloads lease,moves) ;;
         ownership-unchecked) tiers=("") workloads=(--workloads moves,set,register) ;;
