@@ -103,3 +103,4 @@ pub use monitor::Monitor;
 pub use sandbox::{ResponseStream, SandboxDriver};
 pub use start::StartId;
 pub use startup::{Turn, run, run_kubernetes, run_monitored, run_with, run_with_runner};
+pub use store::{FencingTokens, read_fencing_tokens};

@@ -372,7 +372,8 @@ impl Instance {
     }
 }
 
-fn fence_key(fence: &Fence) -> (u64, u64, u64) {
+/// Returns a fencing token in the form in which tokens are compared.
+pub fn fence_key(fence: &Fence) -> (u64, u64, u64) {
     (fence.restore_epoch, fence.owner_epoch, fence.generation)
 }
 

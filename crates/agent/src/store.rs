@@ -31,7 +31,7 @@ use crate::cluster::{self, SharedRecords};
 use crate::error::Error;
 use crate::exec::record::StartRecord;
 use crate::files::{self, FileError, io_error};
-use crate::service::{Instance, Service};
+use crate::service::{Instance, Service, fence_key};
 use crate::template::{self, Records, TemplateStore};
 pub use crate::volume::DATA;
 
@@ -173,6 +173,23 @@ pub fn read_host(dir: &Path) -> Result<Option<Host>, Error> {
         (Ok(None), _) => Ok(None),
         (Err(error), _) => Err(Error::Identity(error)),
     }
+}
+
+/// The fencing token of each service on a host, by cluster id and key space.
+pub type FencingTokens = BTreeMap<(u64, u32), (u64, u64, u64)>;
+
+/// Returns the fencing tokens in a data directory. An agent may be running in it.
+pub fn read_fencing_tokens(dir: &Path) -> Result<FencingTokens, FileError> {
+    let dir = dir.join("services");
+    let mut tokens = FencingTokens::new();
+    for name in names(&dir)? {
+        if let Ok(space) = name.parse()
+            && let Some(service) = files::read::<Service>(&dir.join(name))?
+        {
+            tokens.insert((service.cluster, space), fence_key(&service.fence));
+        }
+    }
+    Ok(tokens)
 }
 
 impl Drop for Store {
