@@ -3,6 +3,7 @@
 
 mod directories;
 pub(crate) mod driver;
+mod fencing;
 mod network;
 
 use std::collections::BTreeMap;
@@ -24,9 +25,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::client::{Client, ClientContext};
 pub use directories::Directory;
 use driver::{Effects, FakeDriver};
+use fencing::FencingCheck;
 use network::{InstanceNet, PartitionableNet};
 
-/// The interval at which erased data directories are detected.
+/// The interval at which the hosts' disks are checked for erased data and for lowered fencing tokens.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// The name of the fake driver.
 pub const DRIVER: &str = "table";
@@ -41,8 +43,8 @@ const ZONES: u64 = 2;
 /// simulation nondeterministic.
 static NEXT_DIR_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Errors from agents that exited by themselves, which must never happen.
-type AgentExits = Arc<Mutex<Vec<String>>>;
+/// What agents have done that they must never do, such as exit by themselves.
+type Violations = Arc<Mutex<Vec<String>>>;
 
 /// Describes the hosts of one workload.
 #[derive(Clone)]
@@ -93,7 +95,7 @@ pub struct Hosts {
     effects: Arc<Effects>,
     env: Env,
     healed: Arc<AtomicBool>,
-    agent_exits: AgentExits,
+    violations: Violations,
     _tasks: Vec<AbortOnDropHandle<()>>,
     _dir: TempDir,
 }
@@ -104,7 +106,7 @@ impl Hosts {
         let dir = create_temp_dir()?;
         let effects = Arc::<Effects>::default();
         effects.directories.lock().clock_lead_ms = client.context.clock_lead_ms.clone();
-        let ended = AgentExits::default();
+        let violations = Violations::default();
         let healed = Arc::new(AtomicBool::new(client.context.fault_free));
         let mut hosts = Vec::new();
         let mut tasks = Vec::new();
@@ -124,7 +126,7 @@ impl Hosts {
             }
             let mut host = Host {
                 healed: healed.clone(),
-                agent_exits: ended.clone(),
+                violations: violations.clone(),
                 ..Host::new(number, pool, &context, dir.path(), &effects)
             };
             if let Some((site, _)) = site {
@@ -146,14 +148,15 @@ impl Hosts {
             tasks.push(AbortOnDropHandle::new(tokio::spawn(host.run_agents())));
         }
         let env = client.context.env.clone();
-        let scans = scan_directories(effects.clone(), env.clone());
+        let fencing = hosts.iter().map(|host| FencingCheck::new(&host.config)).collect();
+        let scans = scan_disks(effects.clone(), fencing, violations.clone(), env.clone());
         tasks.push(AbortOnDropHandle::new(tokio::spawn(scans)));
         Ok(Hosts {
             hosts,
             effects,
             env,
             healed,
-            agent_exits: ended,
+            violations,
             _tasks: tasks,
             _dir: dir,
         })
@@ -164,12 +167,12 @@ impl Hosts {
         self.healed.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the service, instance and start number of each running instance. Fails if any agent exited by
-    /// itself.
+    /// Returns the service, instance and start number of each running instance. Fails if any agent has exited
+    /// by itself or accepted stale assignments.
     pub fn running(&self) -> Result<Vec<(u32, u64, u64)>, String> {
-        let ended = self.agent_exits.lock();
-        if !ended.is_empty() {
-            return Err(ended.join("; "));
+        let violations = self.violations.lock();
+        if !violations.is_empty() {
+            return Err(violations.join("; "));
         }
         let running = self.hosts.iter().flat_map(|host| host.instances.running());
         Ok(running.collect())
@@ -228,10 +231,13 @@ async fn cut_off_site(net: Arc<PartitionableNet>, client: Client, max_gap_ms: u6
     }
 }
 
-async fn scan_directories(effects: Arc<Effects>, env: Env) {
+async fn scan_disks(effects: Arc<Effects>, mut fencing: Vec<FencingCheck>, violations: Violations, env: Env) {
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
         effects.directories.lock().scan(env.clock.now().as_nanos() as u64);
+        violations
+            .lock()
+            .extend(fencing.iter_mut().flat_map(FencingCheck::scan));
     }
 }
 
@@ -254,7 +260,7 @@ struct Host {
     instances: Arc<FakeDriver>,
     is_agent_down: watch::Sender<bool>,
     healed: Arc<AtomicBool>,
-    agent_exits: AgentExits,
+    violations: Violations,
 }
 
 impl Host {
@@ -290,7 +296,7 @@ impl Host {
             net: reach,
             is_agent_down: watch::Sender::default(),
             healed: Arc::default(),
-            agent_exits: Arc::default(),
+            violations: Arc::default(),
         }
     }
 
@@ -325,7 +331,7 @@ impl Host {
             };
             tokio::select! {
                 ended = self.run_agent() => {
-                    self.agent_exits.lock().push(format!("agent on {} exited: {ended:?}", self.config.name));
+                    self.violations.lock().push(format!("agent on {} exited: {ended:?}", self.config.name));
                 }
                 () = killed => {}
                 _ = is_down.wait_for(|is_down| *is_down) => continue,
