@@ -1,11 +1,9 @@
-//! Durable handlers written against `holdfast-entity` and `holdfast-client` of release a3f745fc.
+//! Durable handlers written against the released `holdfast-entity` and `holdfast-client`.
 //!
 //! Usage: `released-durable member | call | test`, with `HOLDFAST_ENDPOINTS`, `HOLDFAST_SERVICE` and `SHOP_EFFECTS`.
 //!
 //! If it stops compiling, so do users' programs: restore the item in the library instead of editing this program.
 //! The golden files hold journals of its handlers. `tests/compat/released_durable.py` defines the same entities.
-
-#![allow(deprecated)]
 
 mod caller;
 mod items;

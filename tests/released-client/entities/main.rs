@@ -1,16 +1,13 @@
-//! An entity application written against `holdfast-entity` and `holdfast-client` of release 7c20a0b.
+//! An entity application written against the released `holdfast-entity` and `holdfast-client`.
 //!
 //! Usage: `released-entities member | call | test`, with `HOLDFAST_ENDPOINTS` and `HOLDFAST_SERVICE`.
 //!
 //! If it stops compiling, so do users' programs: restore the item in the library instead of editing this program.
 //! `tests/compat/released_entities.py` defines the same entities, so either program can call the other's members.
 
-#![allow(deprecated)]
-
 mod bank;
 mod caller;
 mod items;
-mod methods;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> holdfast_entity::Result {

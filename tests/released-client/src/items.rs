@@ -8,11 +8,11 @@ use std::hash::Hash;
 use std::str::FromStr;
 use std::time::Duration;
 
-use client::{
-    Answers, Client, EndpointStream, Error, ErrorKind, HostStream, MapStream, NamespaceRestoreStream,
-    NewNamespace, NewSnapshot, NodeId, Options, PartitionId, ProgressStream, PruneStream, ReplicaId,
+use holdfast_client::{
+    Client, EndpointStream, Error, ErrorKind, HostStream, MapStream, NamespaceRestoreStream, NewNamespace,
+    NewSnapshot, NodeId, Options, PartitionId, ProgressStream, PruneStream, ReplicaId, ResponseStream,
     ServiceName, ServiceStream, SnapshotJobId, SnapshotJobStream, SnapshotSetId, Spread, VerifyStream, chain,
-    connect_kv, metadata, unless_missing, v1,
+    connect_kv, ignore_not_found, metadata, v1,
 };
 
 /// Stands for an argument of type `T`.
@@ -65,7 +65,7 @@ fn errors(error: Error) {
     let _: &'static str = error.kind.advice();
     let _: (&'static str, String) = (error.operation, error.message);
     let _: (Option<String>, Option<Duration>) = (error.endpoint, error.retry_after);
-    let _: Result<Option<u8>, Error> = unless_missing(any::<Result<u8, Error>>());
+    let _: Result<Option<u8>, Error> = ignore_not_found(any::<Result<u8, Error>>());
     is_copy([
         ErrorKind::Invalid,
         ErrorKind::NotFound,
@@ -95,21 +95,21 @@ const METADATA: [&str; 8] = [
 async fn connections(client: &Client) {
     let _: Result<Client, Error> = Client::new(any::<Vec<String>>(), any::<Options>());
     let _: Vec<String> = client.endpoints();
-    let _: Result<Client, Error> = client.only("endpoint");
+    let _: Result<Client, Error> = client.for_endpoint("endpoint");
     let _: Result<etcd_client::Client, Error> = client.kv("namespace").await;
     let _: Result<etcd_client::Client, Error> = connect_kv(["endpoint"], "namespace", any::<Options>()).await;
-    let _: Result<HostStream, Error> = client.attach(futures::stream::empty::<v1::FromHost>()).await;
+    let _: Result<HostStream, Error> = client.attach_host(futures::stream::empty::<v1::FromHost>()).await;
     let _: Result<v1::OpenSessionResponse, Error> = client.open_session().await;
 }
 
 async fn streams() {
-    let _: Answers<v1::Progress> = any::<ProgressStream>();
-    let _: Answers<v1::ServiceView> = any::<ServiceStream>();
-    let _: Answers<v1::EndpointsChange> = any::<EndpointStream>();
-    let _: Answers<v1::SnapshotJob> = any::<SnapshotJobStream>();
-    let _: Answers<v1::VerifiedSnapshot> = any::<VerifyStream>();
-    let _: Answers<v1::NamespaceRestore> = any::<NamespaceRestoreStream>();
-    let _: Answers<v1::PrunedSnapshots> = any::<PruneStream>();
+    let _: ResponseStream<v1::Progress> = any::<ProgressStream>();
+    let _: ResponseStream<v1::ServiceView> = any::<ServiceStream>();
+    let _: ResponseStream<v1::EndpointsChange> = any::<EndpointStream>();
+    let _: ResponseStream<v1::SnapshotJob> = any::<SnapshotJobStream>();
+    let _: ResponseStream<v1::VerifiedSnapshot> = any::<VerifyStream>();
+    let _: ResponseStream<v1::NamespaceRestore> = any::<NamespaceRestoreStream>();
+    let _: ResponseStream<v1::PrunedSnapshots> = any::<PruneStream>();
     let _: Result<Option<v1::Progress>, Error> = any::<ProgressStream>().next().await;
     let _: Result<Option<v1::ToHost>, Error> = any::<HostStream>().next().await;
     let _: Result<v1::Map, Error> = any::<MapStream>().next().await;

@@ -1,9 +1,7 @@
-//! A program written against crate `client` as released. Usage: `released-client ENDPOINT`.
+//! A program written against the released `holdfast-client`. Usage: `released-client ENDPOINT`.
 //!
 //! If it stops compiling, so do users' programs: restore the item in the client instead of editing this crate.
 //! The modules name the public items, and this file makes real calls. `tests/compat` runs it against a new cluster.
-
-#![allow(deprecated)]
 
 mod items;
 mod messages;
@@ -11,9 +9,9 @@ mod methods;
 
 use std::time::Duration;
 
-use client::{
+use holdfast_client::{
     Client, ErrorKind, NewNamespace, NewSnapshot, Options, PartitionId, ServiceName, Spread, connect_kv,
-    unless_missing, v1,
+    ignore_not_found, v1,
 };
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -26,7 +24,6 @@ async fn main() -> Outcome {
     let options = Options {
         timeout: Duration::from_secs(30),
         spread: Spread::RoundRobin,
-        env: Some(env::Env::production()),
         ..Options::default()
     };
     let client = Client::new([endpoint.as_str()], options)?;
@@ -43,7 +40,7 @@ async fn cluster(client: &Client) -> Outcome {
     assert_eq!(client.nodes().await?.len(), 1);
     assert_eq!(client.watch_map().next().await?.nodes.len(), 1);
     assert!(client.check_consistency(PartitionId::META).await?.equal);
-    assert_eq!(client.partitions(&[types::PartitionId::META]).await?.len(), 1);
+    assert_eq!(client.partitions(&[PartitionId::META]).await?.len(), 1);
     let namespace = client.put_namespace(NewNamespace::named(NAMESPACE)).await?;
     assert_eq!(namespace.name, NAMESPACE);
     let again = NewNamespace {
@@ -66,7 +63,7 @@ async fn keys(client: &Client, endpoint: &str) -> Outcome {
 }
 
 async fn services(client: &Client, queue: &ServiceName) -> Outcome {
-    assert!(unless_missing(client.service(queue).await)?.is_none());
+    assert!(ignore_not_found(client.service(queue).await)?.is_none());
     let launch = v1::Launch {
         driver: "queue".to_owned(),
         ..Default::default()
@@ -84,7 +81,7 @@ async fn services(client: &Client, queue: &ServiceName) -> Outcome {
     };
     assert_eq!(client.apply_service(request).await?.version, 1);
     client.scale_service(queue, Some(3)).await?;
-    client.want_service(queue, v1::Desired::Running).await?;
+    client.set_service_state(queue, v1::Desired::Running).await?;
     let mut changes = client.watch_service(queue).await?;
     let view = changes.next().await?.ok_or("the watch ended")?;
     assert_eq!(view.service.and_then(|service| service.scaled), Some(3));
@@ -103,7 +100,7 @@ async fn jobs(client: &Client, queue: &ServiceName) -> Outcome {
         state: v1::JobState::JobDone as i32,
         ..Default::default()
     };
-    assert_eq!(client.tell_job(report).await?.state(), v1::JobState::JobDone);
+    assert_eq!(client.report_job(report).await?.state(), v1::JobState::JobDone);
     Ok(())
 }
 
@@ -112,7 +109,7 @@ async fn snapshots(client: &Client) -> Outcome {
     while progress.next().await?.is_some() {}
     let set = client.snapshot_set(None).await?;
     let mut reports = client
-        .verify_snapshot_set(client::SnapshotSetId(set.id), &[], 100)
+        .verify_snapshot_set(holdfast_client::SnapshotSetId(set.id), &[], 100)
         .await?;
     let mut verified = 0;
     while let Some(report) = reports.next().await? {

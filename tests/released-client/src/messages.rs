@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use client::v1::{
+use holdfast_client::v1::{
     AddReplicaRequest, AddReplicaResponse, AdvanceOperationRequest, ApplyServiceRequest,
     ApplyServiceResponse, Balance, BalanceRequest, BalanceResponse, BeginOperationRequest, Cause,
     CheckConsistencyRequest, CheckConsistencyResponse, ClaimJobRequest, ClaimOwnerRequest,
