@@ -19,8 +19,6 @@ TEST_BUILD := $(CARGO) build --profile test --locked --workspace
 BIN := $(CARGO_TARGET_DIR)/dist/holdfast
 DEV := $(CARGO_TARGET_DIR)/debug
 TOOLS := $(dir $(CARGO_TARGET_DIR))tools/bin
-CONSOLE_PYTHON := HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/recipes \
-	$(dir $(CARGO_TARGET_DIR))tools/python-client/bin/python
 
 # Selecting these keeps the features of dependencies unchanged: see tests/workspace-features.
 BINARY_PACKAGES := -p workspace-features -p holdfast -p bench -p xtask -p examples
@@ -57,17 +55,17 @@ demo: deps ## scale and update a service while controllers, agents and instances
 
 demo-redis: dev ## run Redis under load through a failover, an update and a restore, and count the lost writes
 	@scripts/install-deps.sh redis
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_redis.py
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests.integration.recipes.demo_redis
 
 demo-outage: dev ## kill instances of a web service and Redis while all controllers are down, and count failed requests: [OUTAGE=600]
 	@scripts/install-deps.sh redis
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 tests/integration/recipes/demo_outage.py $(OUTAGE)
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests.integration.recipes.demo_outage $(OUTAGE)
 
 demo-elastic: test-binary ## add load and controllers until partitions split, then delete a prefix and restore it (about a minute)
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_elastic.py
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests.integration.operations.demo_elastic
 
 demo-zones: test-binary ## destroy one of three zones under load, let the cluster heal, destroy one more controller, and count the lost writes
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 tests/integration/operations/demo_zones.py
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests.integration.operations.demo_zones
 
 build: deps ## build the optimised binary: $(CARGO_TARGET_DIR)/dist/holdfast
 	$(CARGO) build --profile dist --locked --workspace --bin holdfast
@@ -84,7 +82,7 @@ reference: dev ## regenerate docs/reference from the code
 
 screenshots: test-binary ## take the console's screenshots in docs/images
 	@scripts/install-deps.sh console
-	$(CONSOLE_PYTHON) tests/integration/console/screenshots.py docs/images
+	HOLDFAST_BIN=$(DEV)/holdfast $(TOOLS)/../python-client/bin/python -m tests.integration.console.screenshots docs/images
 
 image: build ## build the container image holdfast:latest
 	scripts/image.sh $(BIN)
@@ -132,7 +130,7 @@ chaos-programs: deps
 	$(TEST_BUILD) --bin holdfast --bin jepsen --lib
 
 test-scripts: deps-test ## check that skipped tests are listed, and that CI rejects the avoidable skips
-	PYTHONPATH=tests/compat python3 -m unittest discover -s scripts/tests
+	python3 -m tests scripts
 
 test-rust: deps-test ## run the unit and end-to-end tests
 	scripts/test-rust.sh short
@@ -144,11 +142,10 @@ test-long: deps-test ## run the Rust tests that need minutes of CPU time: crash 
 	scripts/test-rust.sh long
 
 test-compat: deps-test released-programs ## check that the data, names and client programs of the releases still work
-	@scripts/install-deps.sh recipes
-	cd tests/compat && printf '%s\n' test_*.py | HOLDFAST_BIN=$(abspath $(DEV))/holdfast xargs -n 1 -P $(JOBS) python3 -m unittest
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests compat
 
 test-manual: deps-test test-binary ## run the commands of the README's tour and of eight pages of the manual
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
+	HOLDFAST_BIN=$(DEV)/holdfast python3 -m tests manual
 
 test-integration: ## run the parts of the long suites that have not passed on this tree: [PARTS="a b"] [FORCE=1] [LIST=1]
 	@scripts/test-integration.py $(if $(filter 1,$(FORCE)),--force) $(if $(filter 1,$(LIST)),--list) $(PARTS)
@@ -187,64 +184,45 @@ part-install-packages: ; $(MAKE) test-install STEPS="tarball deb lintian"
 part-install-clients: deps-test test-binary ; scripts/test-install.sh $(DEV)/holdfast python cargo-package
 part-install-cargo: test-binary ; scripts/test-install.sh $(DEV)/holdfast cargo-install
 
-# The arguments of unittest for MODULES of a directory, or for all of them.
-unittest_modules = -v $(if $(FILTER),-k $(FILTER)) $(or $(MODULES),$(basename $(notdir $(wildcard $(1)/test_*.py))))
-
 test-demos: OUTAGE = 40
 # Those that use the test profile come first, because the last build wins.
 test-demos: test-examples demo-elastic demo-zones demo demo-outage demo-redis ## run every demo and example of the manual
 
-test-examples: deps-test test-binary ## run the examples that no other suite runs, and check that none is left out: [FILTER=name]
-	$(TEST_BUILD) --example cluster
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/manual:tests/integration:tests/integration/recipes:tests/integration/demos \
-	python3 -m unittest $(call unittest_modules,tests/integration/demos) test_inventory
+test-examples: ## run the examples that no other suite runs, and check that none is left out: [FILTER=name]
+	python3 -m tests examples $(if $(FILTER),-k $(FILTER))
 
 test-rustdoc: deps ## build the documentation of all crates, and fail on a warning
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
-test-operations: test-binary ## repeat and combine renewals, restores, restarts and runbooks: [MODULES="a b"] [FILTER=name]
-	@scripts/install-deps.sh test
-	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration:tests/integration/operations \
-	python3 -m unittest $(call unittest_modules,tests/integration/operations)
+test-operations: ## repeat and combine renewals, restores, restarts and runbooks: [MODULES="a b"] [FILTER=name]
+	python3 -m tests $(or $(addprefix operations.,$(MODULES)),operations) $(if $(FILTER),-k $(FILTER))
 
-test-entities: test-binary ## run durable handlers under agents through updates, kills, a move and a restore: [FILTER=name]
-	@scripts/install-deps.sh test sdk
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat $(dir $(CARGO_TARGET_DIR))tools/python-client/bin/python \
-	-m unittest discover -v -s tests/integration/entities $(if $(FILTER),-k $(FILTER))
+test-entities: ## run durable handlers under agents through updates, kills, a move and a restore: [FILTER=name]
+	python3 -m tests entities $(if $(FILTER),-k $(FILTER))
 
-test-etcd-programs: test-binary ## run kube-apiserver and Patroni through elections, moves and recoveries
-	@scripts/install-deps.sh integration
-	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast \
-	PYTHONPATH=tests/compat:tests/integration/operations python3 -m unittest discover -v -s tests/integration
+test-etcd-programs: ## run kube-apiserver and Patroni through elections, moves and recoveries
+	python3 -m tests etcd-programs $(if $(FILTER),-k $(FILTER))
 
-test-monitoring: test-binary ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
-	@scripts/install-deps.sh monitoring
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat:tests/integration python3 -m unittest discover -v -s tests/integration/monitoring
+test-monitoring: ## check the alert rules and the dashboard with a real Prometheus, and kill controllers
+	python3 -m tests monitoring $(if $(FILTER),-k $(FILTER))
 
-test-console: test-binary ## open every page and run every action of the web console in headless Chromium: [FILTER=name]
-	@scripts/install-deps.sh console
-	$(CONSOLE_PYTHON) -m unittest discover -v -s tests/integration/console $(if $(FILTER),-k $(FILTER))
+test-console: ## open every page and run every action of the web console in headless Chromium: [FILTER=name]
+	python3 -m tests console $(if $(FILTER),-k $(FILTER))
 
-test-failover: test-binary ## fail over the Redis, PostgreSQL and MariaDB recipes a few times each and look for lost writes; needs root
-	@scripts/install-deps.sh chaos recipes databases
-	HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=jepsen:tests/compat python3 -m unittest discover -v -s jepsen/failover/tests
+test-failover: ## fail over the Redis, PostgreSQL and MariaDB recipes a few times each and look for lost writes; needs root
+	python3 -m tests failover $(if $(FILTER),-k $(FILTER))
 
-test-recipes: test-binary ## run the built-in and the released recipes with real databases: [MODULES="a b"] [FILTER=name]
-	@scripts/install-deps.sh test recipes databases
-	PATH="$$PATH:$(TOOLS):$$(printf '%s:' /usr/lib/postgresql/*/bin)/usr/bin" HOLDFAST_BIN=$(DEV)/holdfast \
-	PYTHONPATH=tests/compat:tests/integration:tests/integration/recipes python3 -m unittest $(call unittest_modules,tests/integration/recipes)
+test-recipes: ## run the built-in and the released recipes with real databases: [MODULES="a b"] [FILTER=name]
+	python3 -m tests $(or $(addprefix recipes.,$(MODULES)),recipes) $(if $(FILTER),-k $(FILTER))
 
-test-kubernetes: deps-test ## run the driver, the agents, the operator and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
-	$(TEST_BUILD) --bin holdfast --bin kubernetes-conformance
-	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes
-	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/kubernetes/run.py $(FILTER)
+test-kubernetes: ## run the driver, the agents, the operator and the Helm chart on real Kubernetes clusters: [FILTER=module]; needs root
+	python3 -m tests $(or $(addprefix kubernetes.,$(FILTER)),kubernetes)
 
 bench-kubernetes: ## count the API requests of an idle agent and operator with 5 and with 500 Pods; needs root
 	$(MAKE) test-kubernetes FILTER=idle_requests
 
-test-drivers: test-binary ## run the manual's promises on processes, containers and Pods, and examples/shop on three hosts: [FILTER=module]; needs root
-	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh kubernetes docker
-	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast tests/integration/drivers/run.py $(FILTER)
+test-drivers: ## run the manual's promises on processes, containers and Pods, and examples/shop on three hosts: [FILTER=module]; needs root
+	python3 -m tests $(or $(addprefix drivers.,$(FILTER)),drivers)
 
 test-upgrade: deps-test test-binary ## upgrade a cluster from each release under load; builds each release once: [RELEASES="a b"]
 	@scripts/install-deps.sh redis
@@ -254,14 +232,11 @@ test-install: deps-test build ## install from the packages, git and wheels outsi
 	@scripts/install-deps.sh packages
 	scripts/test-install.sh $(BIN) $(STEPS)
 
-test-systemd: test-binary ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root
-	@[ "$$(id -u):$$(uname -m)" != 0:x86_64 ] || scripts/install-deps.sh systemd
-	PATH="$$PATH:$(TOOLS)" HOLDFAST_BIN=$(DEV)/holdfast PYTHONPATH=tests/compat \
-	python3 -m unittest discover -v -s tests/integration/systemd $(if $(FILTER),-k $(FILTER))
+test-systemd: ## install the Debian package in a virtual machine, and check its units and cgroup v2 limits: [FILTER=name]; needs root
+	python3 -m tests systemd $(if $(FILTER),-k $(FILTER))
 
-test-setup: test-binary ## follow the deployment page on hosts with systemd, and interrupt `holdfast setup`: [FILTER=module]; needs root
-	@[ "$$(id -u)" != 0 ] || scripts/install-deps.sh systemd chaos
-	HOLDFAST_BIN=$(DEV)/holdfast tests/integration/setup/run.py $(FILTER)
+test-setup: ## follow the deployment page on hosts with systemd, and interrupt `holdfast setup`: [FILTER=module]; needs root
+	python3 -m tests $(or $(addprefix setup.,$(FILTER)),setup)
 
 test-compose: test-binary ## run docker-compose.yml and kill its containers (skipped without a Docker daemon)
 	@scripts/test-compose.sh $(DEV)/holdfast

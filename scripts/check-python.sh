@@ -43,8 +43,8 @@ while IFS= read -r file; do
         # Exempt from linting, formatting and type checking.
         clients/python/generate.py | clients/python/holdfast/__init__.py | clients/python/holdfast/client.py) ;;
         clients/python/tests/etcd3_check.py | clients/python/tests/test_client.py) ;;
-        # jepsen/failover imports it.
-        tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
+        # The test runner, and the harness, which jepsen/failover imports.
+        tests/__main__.py | tests/suites.py | tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
         # Only mypy can run this test.
         clients/python/tests/typed_calls.py) files+=("$file"); sources+=("$file") ;;
         tests/* | */tests/*) files+=("$file") ;;
@@ -67,7 +67,6 @@ fi
 # mypy needs the generated stubs, which git ignores.
 PYTHONPATH=clients/python "$venv/bin/python" -c 'import generate; generate.up_to_date() or generate.generate()'
 cache=$venv/mypy-cache/$(pwd | cksum | cut -d' ' -f1)
-# tests/compat has a module `generate` too.
 export MYPYPATH=clients/python
 "$venv/bin/mypy" --strict --config-file "$config" --cache-dir "$cache" "${sources[@]}" || status=1
 exit $status

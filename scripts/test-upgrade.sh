@@ -39,8 +39,8 @@ build_release() ( # RELEASE
 upgrade() ( # OLDER-BINARY
     older=$(realpath -e "$1")
     echo "test-upgrade: upgrading from $older" >&2
-    cd "$root/tests/compat"
-    HOLDFAST_OLDER=$older HOLDFAST_BIN=$current python3 -m unittest upgrade
+    cd "$root"
+    HOLDFAST_OLDER=$older HOLDFAST_BIN=$current python3 -m unittest tests.compat.upgrade
 )
 
 if [ -n "${HOLDFAST_OLDER:-}" ]; then

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from harness import output, spawn, until
+from tests.compat.harness import output, spawn, until
 
 from . import operations, peers
 from .cluster import Cluster, Group, parse_address

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from harness import Failure, output, until
+from tests.compat.harness import Failure, output, until
 
 from .cluster import Cluster, Group
 from .databases import Database

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import Failure, Process, Sandbox, free_address, until
+from tests.compat.harness import Failure, Process, Sandbox, free_address, until
 
 from .databases import PASSWORD, Address, Database
 from .history import History

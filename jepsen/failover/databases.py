@@ -15,7 +15,7 @@ import struct
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, TypeVar
 
-from harness import Failure
+from tests.compat.harness import Failure
 
 Self = TypeVar("Self", bound="Database")
 Address = tuple[str, int]

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import Failure, until
+from tests.compat.harness import Failure, until
 
 from .databases import Address, Database
 

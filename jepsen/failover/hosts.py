@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from harness import DEADLINE, output, spawn, until
+from tests.compat.harness import DEADLINE, output, spawn, until
 
 SUBNET = "10.77.0"
 CLIENT_ADDRESS = f"{SUBNET}.1"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from harness import Failure, until
+from tests.compat.harness import Failure, until
 
 from .cluster import Cluster
 from .databases import Address, Postgres

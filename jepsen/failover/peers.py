@@ -10,7 +10,7 @@ import time
 from functools import partial
 from typing import Any
 
-from harness import until
+from tests.compat.harness import until
 
 from .databases import PASSWORD, Address, Postgres, Redis
 from .history import History, Writer

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from harness import Failure, until
+from tests.compat.harness import Failure, until
 
 from .cluster import Group
 from .databases import Address, Database, Redis, Sql

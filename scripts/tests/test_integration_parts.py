@@ -6,7 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from harness import checked, output, run
+from tests.compat.harness import checked, output, run
 
 ROOT = Path(__file__).resolve().parents[2]
 # Each part runs the shell command in the variable of its name.
@@ -113,7 +113,11 @@ class DivisionTest(unittest.TestCase):
         parts = re.findall(r"^part-[\w-]+", (ROOT / "Makefile").read_text(), re.MULTILINE)
         commands = output("env", "MAKEFLAGS=", "make", "-C", ROOT, "--dry-run", *parts)
         directories = [ROOT / "tests/integration" / suite for suite in ["operations", "recipes"]]
-        modules = [path.stem for directory in directories for path in directory.glob("test_*.py")]
+        modules = [
+            f"{directory.name}.{path.stem}"
+            for directory in directories
+            for path in directory.glob("test_*.py")
+        ]
         releases = re.findall(r"\b[0-9a-f]{7,8}\b", (ROOT / "scripts/test-upgrade.sh").read_text())
         steps = re.findall(r"^step_(\w+)\(", (ROOT / "scripts/test-install.sh").read_text(), re.MULTILINE)
         self.assertTrue(modules and releases and steps)

@@ -5,12 +5,13 @@ import sys
 import unittest
 from pathlib import Path
 
-from harness import HERE, run
+from tests.compat.harness import run
 
 SCRIPTS = Path(__file__).resolve().parents[1]
 SKIP = SCRIPTS / "skip.sh"
 PYTHON_TEST = """
-import unittest, harness
+import unittest
+from tests.compat import harness
 class Test(unittest.TestCase):
     def test(self):
         harness.require(self.id(), "test", "no-such-program")
@@ -20,8 +21,8 @@ unittest.main()
 
 def listed(*command, **variables):
     """Returns the exit status and the final list. The caller's own list and settings stay out of it."""
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(HERE), **variables}
-    result = run(SCRIPTS / "list-skips.sh", *command, env=environment)
+    environment = {"PATH": os.environ["PATH"], **variables}
+    result = run(SCRIPTS / "list-skips.sh", *command, cwd=SCRIPTS.parent, env=environment)
     return result.returncode, result.stdout.split("\n\n")[-1].strip()
 
 

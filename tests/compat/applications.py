@@ -14,9 +14,9 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import fixture
-from harness import DEADLINE, GOLDEN, HERE, Process, Sandbox, binary, free_address, until
-from wire import Channel
+from tests.compat import fixture
+from tests.compat.harness import DEADLINE, GOLDEN, HERE, Process, Sandbox, binary, free_address, until
+from tests.compat.wire import Channel
 
 ROOT = HERE.parents[1]
 SDK_SOURCES = ["clients/python/generate.py", "clients/python/holdfast", "proto/holdfast/v1"]

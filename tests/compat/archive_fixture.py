@@ -8,14 +8,12 @@ A restore to either time replays moves. The restart flushes the first move; the 
 
 import datetime
 
-import applications
-import cluster_fixture
-import fixture
-from applications import Hosts
-from cluster_fixture import NODES, encoded, etcd
-from harness import GOLDEN, until
-from invocations import Shop
-from surface import parallel
+from tests.compat import applications, cluster_fixture, fixture
+from tests.compat.applications import Hosts
+from tests.compat.cluster_fixture import NODES, encoded, etcd
+from tests.compat.harness import GOLDEN, until
+from tests.compat.invocations import Shop
+from tests.compat.surface import parallel
 
 ARCHIVE = GOLDEN / "a3f745fc/fixture.tar.xz"
 NETWORK = "127.14.0"

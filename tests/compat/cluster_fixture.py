@@ -14,10 +14,9 @@ import json
 import signal
 from unittest import mock
 
-import applications
-import fixture
-from applications import Hosts, http_post
-from harness import GOLDEN, Controller, free_address, until
+from tests.compat import applications, fixture
+from tests.compat.applications import Hosts, http_post
+from tests.compat.harness import GOLDEN, Controller, free_address, until
 
 ARCHIVE = GOLDEN / "7c20a0b/fixture.tar.xz"
 NODES = ["node-1", "node-2", "node-3"]
@@ -113,7 +112,7 @@ def start_new_cluster(sandbox, network, nodes, *extra):
     sandbox.network = network
     sandbox.environment["PATH"] = "/usr/bin:/bin"
     sandbox.output("tls", "keygen", "keyring")
-    with mock.patch("harness.free_address", lambda: free_address().replace("127.0.0", network)):
+    with mock.patch("tests.compat.harness.free_address", lambda: free_address().replace("127.0.0", network)):
         sandbox.cluster(nodes, PARTITIONS, *settings(sandbox), *extra)
 
 

@@ -1,9 +1,9 @@
 """A second tour, of what release 7c20a0b has in addition to 3b18888. `tour.py` describes the result."""
 
-import applications
-from applications import free_port, http_post
-from harness import GOLDEN, free_address, http_get, until
-from tour import Tour
+from tests.compat import applications
+from tests.compat.applications import free_port, http_post
+from tests.compat.harness import GOLDEN, free_address, http_get, until
+from tests.compat.tour import Tour
 
 WAVES = """
 name = "waves"

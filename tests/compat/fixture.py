@@ -5,8 +5,8 @@ import lzma
 import signal
 import tarfile
 
-from harness import GOLDEN, Sandbox, until
-from wire import Channel
+from tests.compat.harness import GOLDEN, Sandbox, until
+from tests.compat.wire import Channel
 
 ARCHIVE = GOLDEN / "3b18888/fixture.tar.xz"
 NAMESPACE_SETTINGS = ["id", "name", "partition", "quota_bytes", "retain_ms", "retain_revisions"]

@@ -1,6 +1,6 @@
 """Regenerates golden/RELEASE from that release's binary. Never run it against a development build.
 
-Usage: HOLDFAST_BIN=RELEASED-BINARY python3 generate.py RELEASE [PART...]
+Usage: HOLDFAST_BIN=RELEASED-BINARY python3 -m tests.compat.generate RELEASE [PART...]
 
 A part is named after the file that it writes. The default is all parts of the release.
 """
@@ -14,17 +14,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-import applications
-import archive_fixture
-import cluster_fixture
-import fixture
-import postgres_fixture
-import surface
-from applications import ROOT, Hosts
-from feature_tour import FeatureTour
-from harness import GOLDEN, Sandbox
-from operations_tour import OperationsTour
-from tour import Tour
+from tests.compat import applications, archive_fixture, cluster_fixture, fixture, postgres_fixture, surface
+from tests.compat.applications import ROOT, Hosts
+from tests.compat.feature_tour import FeatureTour
+from tests.compat.harness import GOLDEN, Sandbox
+from tests.compat.operations_tour import OperationsTour
+from tests.compat.tour import Tour
 
 COMMON_PARTS = ["protobuf", "command-line", "config", "services", "tour"]
 PARTS = {
@@ -100,7 +95,7 @@ def write_fixture(release, part):
     if "FIXTURE_IS_ISOLATED" not in os.environ:
         # Root needs no user namespace, in which the user of PostgreSQL would not exist.
         user = ["--map-root-user"] if os.geteuid() else []
-        command = [sys.executable, __file__, release, part]
+        command = [sys.executable, "-m", __spec__.name, release, part]
         subprocess.run([*UNSHARE, *user, "sh", "-ec", ISOLATE, "sh", *command], check=True)
     else:
         write(GOLDEN / release / f"{part}.json", FIXTURES[release][part].generate(NEUTRAL_DIRECTORY))

@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-from wire import RpcError
+from tests.compat.wire import RpcError
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ Each order takes stock, is charged and labelled, sleeps, and ships. Its effects 
 import json
 import signal
 
-import applications
-from cluster_fixture import DAY, stable
-from harness import differences, until
+from tests.compat import applications
+from tests.compat.cluster_fixture import DAY, stable
+from tests.compat.harness import differences, until
 
 # In seconds. The partition clock stops while a cluster is down, so these sleeps do not age in a fixture.
 SHORT_SLEEP = 15

@@ -2,13 +2,11 @@
 
 import json
 
-import applications
-import archive_fixture
-import cluster_fixture
-from cluster_fixture import encoded, etcd
-from harness import GOLDEN, free_address, http_get, until
-from invocations import Shop
-from tour import Tour
+from tests.compat import applications, archive_fixture, cluster_fixture
+from tests.compat.cluster_fixture import encoded, etcd
+from tests.compat.harness import GOLDEN, free_address, http_get, until
+from tests.compat.invocations import Shop
+from tests.compat.tour import Tour
 
 RECIPE = GOLDEN / "a3f745fc/own-recipe"
 STORE = f"""

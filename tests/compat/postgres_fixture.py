@@ -9,11 +9,9 @@ import os
 import time
 from pathlib import Path
 
-import archive_fixture
-import cluster_fixture
-import fixture
-from applications import Hosts
-from harness import GOLDEN, checked, run, skip, until
+from tests.compat import archive_fixture, cluster_fixture, fixture
+from tests.compat.applications import Hosts
+from tests.compat.harness import GOLDEN, checked, run, skip, until
 
 ARCHIVE = GOLDEN / "a3f745fc/postgres.tar.xz"
 NETWORK = "127.15.0"

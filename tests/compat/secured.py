@@ -2,9 +2,9 @@
 
 import ssl
 
-from applications import Hosts
-from harness import until
-from wire import Channel
+from tests.compat.applications import Hosts
+from tests.compat.harness import until
+from tests.compat.wire import Channel
 
 # Agents and load balancers renew their certificates after two thirds of the lifetime. The rest of it,
 # and the time for which a controller trusts its copy of the policy, tolerate an overloaded machine.

@@ -8,9 +8,9 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import fixture
-from harness import GOLDEN, free_address
-from wire import Message
+from tests.compat import fixture
+from tests.compat.harness import GOLDEN, free_address
+from tests.compat.wire import Message
 
 RELEASES = ["3b18888", "7c20a0b", "a3f745fc"]
 

@@ -2,11 +2,9 @@
 
 import unittest
 
-import archive_fixture
-import cluster_fixture
-import fixture
-from applications import Hosts
-from harness import differences, golden, until
+from tests.compat import archive_fixture, cluster_fixture, fixture
+from tests.compat.applications import Hosts
+from tests.compat.harness import differences, golden, until
 
 EXPECTED = golden("a3f745fc/fixture.json")
 RESTORE = ["restore", "--from", "repository", "--keyring", "keyring", "--data-dir", "copy"]

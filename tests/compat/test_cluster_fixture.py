@@ -2,12 +2,10 @@
 
 import unittest
 
-import applications
-import cluster_fixture
-import fixture
-from applications import Hosts, http_post
-from cluster_fixture import encoded, etcd
-from harness import differences, golden, until
+from tests.compat import applications, cluster_fixture, fixture
+from tests.compat.applications import Hosts, http_post
+from tests.compat.cluster_fixture import encoded, etcd
+from tests.compat.harness import differences, golden, until
 
 EXPECTED = golden("7c20a0b/fixture.json")
 

@@ -3,9 +3,9 @@
 import copy
 import unittest
 
-import fixture
-from harness import Sandbox, differences, golden, until
-from wire import Channel
+from tests.compat import fixture
+from tests.compat.harness import Sandbox, differences, golden, until
+from tests.compat.wire import Channel
 
 EXPECTED = golden("3b18888/fixture.json")
 

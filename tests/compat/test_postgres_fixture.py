@@ -2,12 +2,10 @@
 
 import unittest
 
-import applications
-import cluster_fixture
-import postgres_fixture
-from applications import Hosts
-from harness import differences, golden, until
-from postgres_fixture import insert, members, rows
+from tests.compat import applications, cluster_fixture, postgres_fixture
+from tests.compat.applications import Hosts
+from tests.compat.harness import differences, golden, until
+from tests.compat.postgres_fixture import insert, members, rows
 
 EXPECTED = golden("a3f745fc/postgres.json")
 

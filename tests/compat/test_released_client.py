@@ -3,10 +3,10 @@
 import subprocess
 import unittest
 
-import applications
-from applications import built_program, python_program, run_entities
-from harness import DEADLINE, HERE, Sandbox, binary, until
-from invocations import Shop
+from tests.compat import applications
+from tests.compat.applications import built_program, python_program, run_entities
+from tests.compat.harness import DEADLINE, HERE, Sandbox, binary, until
+from tests.compat.invocations import Shop
 
 
 def programs_with_each_sdk(name, *releases):

@@ -4,13 +4,13 @@ import json
 import re
 import unittest
 
-import surface
-from applications import Hosts
-from feature_tour import UNSAMPLED_METRICS, FeatureTour
-from harness import GOLDEN, HERE, Sandbox, binary, differences, golden
-from operations_tour import OperationsTour
-from surface import RELEASES
-from tour import RARE_METRICS, Tour
+from tests.compat import surface
+from tests.compat.applications import Hosts
+from tests.compat.feature_tour import UNSAMPLED_METRICS, FeatureTour
+from tests.compat.harness import GOLDEN, HERE, Sandbox, binary, differences, golden
+from tests.compat.operations_tour import OperationsTour
+from tests.compat.surface import RELEASES
+from tests.compat.tour import RARE_METRICS, Tour
 
 
 def golden_lines(name, prefixes=""):

@@ -6,8 +6,8 @@ The result is a set of lines, such as `json status .nodes: number` or `metric ho
 import json
 import re
 
-from harness import free_address, http_get, until
-from wire import Channel
+from tests.compat.harness import free_address, http_get, until
+from tests.compat.wire import Channel
 
 TYPES = {bool: "boolean", int: "number", float: "number", str: "string", list: "array", dict: "object"}
 QUEUE = 'name = "queue"\ndriver = "queue"\nexternal = true\ninstances = {}\n'

@@ -16,12 +16,12 @@ import threading
 import time
 import unittest
 
-import applications
-from applications import Hosts, redis
-from harness import binary, free_address, http_get, until
-from invocations import Shop
-from secured import SecuredHosts
-from wire import RpcError
+from tests.compat import applications
+from tests.compat.applications import Hosts, redis
+from tests.compat.harness import binary, free_address, http_get, until
+from tests.compat.invocations import Shop
+from tests.compat.secured import SecuredHosts
+from tests.compat.wire import RpcError
 
 PARTITIONS = 4
 ENTITIES_VERSION = 12

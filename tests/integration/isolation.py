@@ -7,16 +7,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-from harness import output, run, until
+from tests.compat.harness import output, run, until
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
 ROUTER = "10.0.0.1"
 UNSHARE = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
 
@@ -35,23 +31,21 @@ def obstacle(programs: list[str], group: str) -> tuple[str, str] | None:
     return None
 
 
-def isolate(script: Path, arguments: list[str]) -> int:
-    """Runs a script in new namespaces, whose end removes all processes, mounts and interfaces."""
+def isolate(command: list[str], defaults: dict[str, str]) -> int:
+    """Runs a command in new namespaces, whose end removes all processes, mounts and interfaces."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-ns-"))
     # Proxies, cloud credentials and the user's own clusters stay outside.
-    environment = {key: value for key, value in os.environ.items() if key.startswith(("HOLDFAST_", "RUST_"))}
-    libraries = [script.parent, HERE, HERE / "kubernetes", HERE / "recipes", ROOT / "tests/compat"]
-    environment.setdefault("HOLDFAST_TEST_DEADLINE", "600")
+    inherited = {key: value for key, value in os.environ.items() if key.startswith(("HOLDFAST_", "RUST_"))}
+    environment = {**defaults, **inherited}
     environment.update(
         PATH=os.environ["PATH"],
-        PYTHONPATH=os.pathsep.join(map(str, libraries)),
         HOME=str(directory),
         TMPDIR=str(directory),
         HOLDFAST_TEST_ISOLATED=str(directory),
     )
     # The shell is the init process, which collects orphans.
     init = ["bash", "-c", 'mount -t tmpfs tmpfs /run && "$@"; exit', "init"]
-    child = subprocess.Popen([*UNSHARE, *init, sys.executable, script, *arguments], env=environment)
+    child = subprocess.Popen([*UNSHARE, *init, *command], env=environment)
     try:
         return child.wait()
     finally:
@@ -107,16 +101,3 @@ def create_network(name: str, address: str) -> None:
         f"-n {name} route add default via {ROUTER}",
     ]:
         output("ip", *command.split())
-
-
-def run_suite(script: Path, runs: list[list[str]], programs: list[str], group: str) -> int:
-    """Runs `script` in new namespaces for each list of arguments, or for each test module beside it.
-
-    `group` of scripts/install-deps.sh has the `programs`.
-    """
-    if found := obstacle(programs, group):
-        kind, reason = found
-        return subprocess.call([ROOT / "scripts/skip.sh", kind, f"test-{script.parent.name}", reason])
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    runs = runs or [[path.stem] for path in sorted(script.parent.glob("test_*.py"))]
-    return int(sum(isolate(script, arguments) != 0 for arguments in runs) > 0)

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from harness import Controller, Process, Sandbox, require, until
+from tests.compat.harness import Controller, Process, Sandbox, require, until
 
 # More than a new partition, or one without clients, has held.
 ELECTIONS = 5

@@ -14,8 +14,8 @@ import urllib.error
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from harness import Process, free_address, output, run
-from store import StoreTest, request, request_json
+from tests.compat.harness import Process, free_address, output, run
+from tests.integration.store import StoreTest, request, request_json
 
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 HEADERS = {"Authorization": "Bearer test", "Content-Type": "application/json"}

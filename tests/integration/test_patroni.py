@@ -13,9 +13,9 @@ import signal
 import subprocess
 import time
 
-from harness import free_address
-from operations import OperationsTest
-from store import StoreTest, request_json
+from tests.compat.harness import free_address
+from tests.integration.operations.operations import OperationsTest
+from tests.integration.store import StoreTest, request_json
 
 # The shortest TTL that Patroni accepts for its leader lease.
 TTL_S = 20

@@ -4,7 +4,8 @@ import re
 import unittest
 from pathlib import Path
 
-from harness import output
+from tests.compat.harness import output
+from tests.suites import SUITES
 
 ROOT = Path(__file__).resolve().parents[2]
 E2E = "tests/e2e/tests/e2e"
@@ -114,9 +115,8 @@ def is_in_a_suite(path, test):
         return False
     if path == SDK:
         return f'"{file.name}"' in reachable_code("python_client_works", [f"{E2E}/clients.rs"])
-    return any(
-        runner in read("Makefile") for runner in [f"unittest_modules,{file.parent})", f"{file.parent}/run.py"]
-    )
+    module = ".".join(file.with_suffix("").parts)
+    return any(module in suite.modules() for suite in SUITES.values())
 
 
 def spellings(example):

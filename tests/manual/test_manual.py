@@ -1,6 +1,6 @@
 """Runs the commands of the README's tour and of several pages of the manual against a real cluster.
 
-    HOLDFAST_BIN=path/to/holdfast PYTHONPATH=tests/compat python3 -m unittest discover -s tests/manual
+    python3 -m tests manual.test_manual
 
 Each page's `console` blocks run in one shell, in a temporary directory. A command must succeed, or fail if
 the page shows an `error:` line, and must print every line that the page shows, in any order. `...` stands for
@@ -27,7 +27,7 @@ import unittest
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from harness import until
+from tests.compat.harness import until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINE_S = 120

@@ -16,8 +16,8 @@ from holdfast import Client, HoldfastError, Kind
 from holdfast.v1 import policies_pb2, snapshots_pb2
 from holdfast.v1 import services_pb2 as pb
 
-sys.path.append(str(Path(__file__).resolve().parents[3] / "tests/compat"))
-from harness import until
+sys.path.append(str(Path(__file__).resolve().parents[3]))
+from tests.compat.harness import until
 
 ENDPOINTS = os.environ["HOLDFAST_ENDPOINTS"].split(",")
 TIMEOUT_SECONDS = 30

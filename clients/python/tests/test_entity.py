@@ -41,10 +41,11 @@ from holdfast.v1 import services_pb2 as pb
 
 EXAMPLES = pathlib.Path(__file__).resolve().parents[3] / "examples" / "entities"
 sys.path.insert(0, str(EXAMPLES))
-sys.path.append(str(EXAMPLES.parents[1] / "tests" / "compat"))
+sys.path.append(str(EXAMPLES.parents[1]))
 import cart  # noqa: E402
-import harness  # noqa: E402
 import order  # noqa: E402
+
+from tests.compat import harness  # noqa: E402
 
 TIMEOUT_SECONDS = 60
 # The tests fail handlers on purpose.

@@ -7,8 +7,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from failover.history import History, Violation
-from harness import require, skip
+from jepsen.failover.history import History, Violation
+from tests.compat.harness import require, skip
 
 PROGRAM = Path(__file__).resolve().parents[2] / "run-failover"
 

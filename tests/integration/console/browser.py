@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from harness import free_address, until
+from tests.compat.harness import free_address, until
 
 TAB, ENTER = "\ue004", "\ue007"
 ELEMENT = "element-6066-11e4-a52e-4f735466cecf"

@@ -8,9 +8,9 @@ import unittest
 from collections.abc import Iterator
 from urllib.parse import parse_qsl, urlsplit
 
-from browser import WIDTH, Browser
-from harness import require, until
-from scene import Cluster
+from tests.compat.harness import require, until
+from tests.integration.console.browser import WIDTH, Browser
+from tests.integration.console.scene import Cluster
 
 NARROW = 400
 SECTIONS = ["", "/cluster", "/snapshots", "/services", "/changes", "/hosts", "/entities", "/keys", "/audit"]

@@ -10,9 +10,9 @@ import sys
 import threading
 from pathlib import Path
 
-from deployment import PatientSandbox, edit, read_recipe
-from harness import free_address, http_get, until
-from store import request_json
+from tests.compat.harness import free_address, http_get, until
+from tests.integration.recipes.deployment import PatientSandbox, edit, read_recipe
+from tests.integration.store import request_json
 
 OPEN = ["--set=console.allow_actions=true", "--set=console.show_data=true"]
 

@@ -6,8 +6,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from browser import Browser
-from scene import Scene
+from tests.integration.console.browser import Browser
+from tests.integration.console.scene import Scene
 
 HEIGHT = 798
 PAGES = [

@@ -10,11 +10,11 @@ import socket
 import ssl
 import threading
 
-from browser import ALIAS
-from console import SECTIONS, ConsoleTest
-from harness import free_address, until
-from scene import Cluster, sleeper
-from store import request
+from tests.compat.harness import free_address, until
+from tests.integration.console.browser import ALIAS
+from tests.integration.console.console import SECTIONS, ConsoleTest
+from tests.integration.console.scene import Cluster, sleeper
+from tests.integration.store import request
 
 PRIVATE = "private-4711"
 CHATTY = f"""

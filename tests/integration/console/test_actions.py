@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from browser import ENTER, TAB
-from console import ConsoleTest
-from deployment import edit, members
-from harness import until
-from scene import OPEN, redis, sleeper
+from tests.compat.harness import until
+from tests.integration.console.browser import ENTER, TAB
+from tests.integration.console.console import ConsoleTest
+from tests.integration.console.scene import OPEN, redis, sleeper
+from tests.integration.recipes.deployment import edit, members
 
 WAVES = 'update.waves = ["1 instance", "approve", "rest"]', 'update.min_healthy_time = "100ms"'
 MAX_TAB_STOPS = 40

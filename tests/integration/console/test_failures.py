@@ -2,9 +2,9 @@
 
 import signal
 
-from console import SECTIONS, ConsoleTest
-from harness import until
-from scene import OPEN
+from tests.compat.harness import until
+from tests.integration.console.console import SECTIONS, ConsoleTest
+from tests.integration.console.scene import OPEN
 
 
 class Failures(ConsoleTest):

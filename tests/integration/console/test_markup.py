@@ -4,10 +4,10 @@ import json
 import signal
 from urllib.parse import urlencode
 
-from console import ConsoleTest
-from deployment import edit
-from harness import until
-from scene import OPEN
+from tests.compat.harness import until
+from tests.integration.console.console import ConsoleTest
+from tests.integration.console.scene import OPEN
+from tests.integration.recipes.deployment import edit
 
 PARAMETERS = {
     "/services": ["q", "namespace", "kind", "health", "page", "done"],

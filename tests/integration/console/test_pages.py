@@ -1,9 +1,9 @@
 """The content of every page, in a populated cluster and in an empty one, and live updates."""
 
-from browser import TAB
-from console import NARROW, SECTIONS, ConsoleTest
-from harness import http_get, until
-from scene import OPEN, Scene, sleeper
+from tests.compat.harness import http_get, until
+from tests.integration.console.browser import TAB
+from tests.integration.console.console import NARROW, SECTIONS, ConsoleTest
+from tests.integration.console.scene import OPEN, Scene, sleeper
 
 
 class Populated(ConsoleTest):

@@ -6,9 +6,9 @@ import json
 import os
 import unittest
 
-from applications import ROOT, grpc_python, python_sdk
-from deployment import PatientSandbox, edit
-from harness import checked, free_address, http_get, output, run, until
+from tests.compat.applications import ROOT, grpc_python, python_sdk
+from tests.compat.harness import checked, free_address, http_get, output, run, until
+from tests.integration.recipes.deployment import PatientSandbox, edit
 
 EXAMPLES = ROOT / "examples"
 

@@ -7,7 +7,7 @@ import threading
 import unittest
 from pathlib import Path
 
-from demo_outage import Browser, CutOffByKill
+from tests.integration.recipes.demo_outage import Browser, CutOffByKill
 
 HEAD = b"HTTP/1.1 %d Status\r\nContent-Length: 2\r\n\r\n"
 KILLED, ALIVE = 1, 2

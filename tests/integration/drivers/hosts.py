@@ -1,6 +1,6 @@
 """Hosts with a network, processes and a Docker Engine of their own.
 
-Use them only in the namespaces that run.py creates.
+Use them only in the namespaces that the test runner creates.
 
 10.0.0.1        the router, which is the test itself, and the registry
 10.0.100.N      host N
@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import image
-from deployment import PatientSandbox
-from harness import Process, checked, free_address, http_get, output, run, spawn, until
-from isolation import ROUTER, create_cgroup, create_network
+from tests.compat.harness import Process, checked, free_address, http_get, output, run, spawn, until
+from tests.integration.isolation import ROUTER, create_cgroup, create_network
+from tests.integration.kubernetes import image
+from tests.integration.recipes.deployment import PatientSandbox
 
 PROGRAMS = ["dockerd", "docker", "docker-registry", "iptables", "curl"]
 REGISTRY = f"{ROUTER}:5000"

@@ -19,12 +19,12 @@ import time
 import unittest
 from pathlib import Path
 
-import hosts
-from clusters import Machine
-from harness import checked, free_address, http_get, run, until
-from hosts import Network, ServiceTest
-from image import IMAGE
-from isolation import ROOT
+from tests.compat.harness import checked, free_address, http_get, run, until
+from tests.integration.drivers import hosts
+from tests.integration.drivers.hosts import Network, ServiceTest
+from tests.integration.kubernetes.clusters import Machine
+from tests.integration.kubernetes.image import IMAGE
+from tests.suites import ROOT
 
 IDLE = "while :; do sleep 1 & wait; done"
 SERVER = """

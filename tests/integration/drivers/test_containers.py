@@ -7,11 +7,18 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import hosts
-from deployment import built_in
-from harness import checked, http_get, until
-from hosts import REGISTRY, REGISTRY_LOGIN, Host, Network, ServiceTest, docker_config
-from isolation import create_router
+from tests.compat.harness import checked, http_get, until
+from tests.integration.drivers import hosts
+from tests.integration.drivers.hosts import (
+    REGISTRY,
+    REGISTRY_LOGIN,
+    Host,
+    Network,
+    ServiceTest,
+    docker_config,
+)
+from tests.integration.isolation import create_router
+from tests.integration.recipes.deployment import built_in
 
 IDLE = 'command = ["sh", "-c", "while :; do sleep 1 & wait; done"]\n'
 FAST = 'update.bake = "1s"\n'

@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 import ssl
 
-from harness import checked, free_address, http_get, output, run, until
-from hosts import Network, ServiceTest
-from isolation import ROUTER, create_router
+from tests.compat.harness import checked, free_address, http_get, output, run, until
+from tests.integration.drivers.hosts import Network, ServiceTest
+from tests.integration.isolation import ROUTER, create_router
 
 
 def server(greeting: str, traffic: str) -> str:

@@ -10,11 +10,12 @@ import ssl
 import threading
 from pathlib import Path
 
-import image
-from deployment import edit
-from harness import output, until
-from hosts import REGISTRY, REGISTRY_LOGIN, Host, Network, ServiceTest
-from isolation import ROOT, create_router
+from tests.compat.harness import output, until
+from tests.integration.drivers.hosts import REGISTRY, REGISTRY_LOGIN, Host, Network, ServiceTest
+from tests.integration.isolation import create_router
+from tests.integration.kubernetes import image
+from tests.integration.recipes.deployment import edit
+from tests.suites import ROOT
 
 SHOP = ROOT / "examples/shop"
 NAME = "shop.example.com"

@@ -15,7 +15,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import Sandbox, processes, until
+from tests.compat.harness import Sandbox, processes, until
 
 PROGRAM = Path(__file__).with_name("payroll.py")
 DAY = 86_400

@@ -1,4 +1,4 @@
-"""Real Kubernetes clusters on one machine. Use it only in the namespaces that run.py creates.
+"""Real Kubernetes clusters on one machine. Use it only in the namespaces that the test runner creates.
 
 The test's network namespace is the router, and runs etcd, CoreDNS and the control planes. It has no other
 interface, so no program can reach anything outside. Each node has its own namespaces, containerd and kubelet.
@@ -23,9 +23,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import image
-from harness import DEADLINE, Process, Sandbox, output, run, until
-from isolation import ROUTER, create_cgroup, create_network, create_router
+from tests.compat.harness import DEADLINE, Process, Sandbox, output, run, until
+from tests.integration.isolation import ROUTER, create_cgroup, create_network, create_router
+from tests.integration.kubernetes import image
 
 VOLUMES_PER_NODE = 24
 CNI_PLUGINS = ["ptp", "host-local", "loopback"]
@@ -261,7 +261,7 @@ class Cluster:
         )
 
     def kubelet_config(self, node: str) -> dict[str, Any]:
-        """Also creates the node's cgroup, which run.py removes."""
+        """Also creates the node's cgroup, which the test runner removes."""
         cgroup = create_cgroup(node)
         return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",

@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from pathlib import Path
 
-from clusters import Cluster, write_json
+from tests.integration.kubernetes.clusters import Cluster, write_json
 
 REASONS = {409: "Conflict", 410: "Expired", 429: "TooManyRequests", 500: "InternalError"}
 

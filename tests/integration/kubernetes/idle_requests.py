@@ -12,10 +12,10 @@ import ssl
 import time
 import unittest
 
-from clusters import Machine
-from deployment import PatientSandbox
-from harness import until
-from installed import CHART
+from tests.compat.harness import until
+from tests.integration.kubernetes.clusters import Machine
+from tests.integration.kubernetes.installed import CHART
+from tests.integration.recipes.deployment import PatientSandbox
 
 SERVICES = 5
 WINDOW_S = 60

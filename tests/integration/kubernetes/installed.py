@@ -10,13 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import image
-from clusters import Machine
-from deployment import PatientSandbox
-from harness import until
-from isolation import ROUTER
-
-from clients import Postgres
+from tests.compat.harness import until
+from tests.integration.isolation import ROUTER
+from tests.integration.kubernetes import image
+from tests.integration.kubernetes.clusters import Machine
+from tests.integration.recipes.clients import Postgres
+from tests.integration.recipes.deployment import PatientSandbox
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm/holdfast"
 CONTROLLERS = "holdfast-controller.holdfast.svc.east.test"

@@ -7,10 +7,10 @@ import os
 import signal
 import unittest
 
-from clusters import Machine, assert_stays
-from deployment import PatientSandbox, built_in
-from harness import until
-from image import IMAGE
+from tests.compat.harness import until
+from tests.integration.kubernetes.clusters import Machine, assert_stays
+from tests.integration.kubernetes.image import IMAGE
+from tests.integration.recipes.deployment import PatientSandbox, built_in
 
 POD = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'
 # A member's role is a file. While `hold` exists, `promote` waits before it takes effect.

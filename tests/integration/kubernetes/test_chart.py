@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ssl
 
-from clusters import assert_stays
-from harness import until
-from installed import CONTROLLERS, OWN, Installed, InstalledTest
-from store import request
+from tests.compat.harness import until
+from tests.integration.kubernetes.clusters import assert_stays
+from tests.integration.kubernetes.installed import CONTROLLERS, OWN, Installed, InstalledTest
+from tests.integration.store import request
 
 
 class ChartTest(InstalledTest):

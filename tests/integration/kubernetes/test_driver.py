@@ -11,13 +11,12 @@ import time
 import unittest
 from typing import Any
 
-from clusters import Machine, assert_stays, local_volume, write_json
-from deployment import PatientSandbox, edit, read_recipe
-from fault_proxy import FaultProxy
-from harness import output, until
-from image import IMAGE
-
-from clients import PASSWORD, Redis
+from tests.compat.harness import output, until
+from tests.integration.kubernetes.clusters import Machine, assert_stays, local_volume, write_json
+from tests.integration.kubernetes.fault_proxy import FaultProxy
+from tests.integration.kubernetes.image import IMAGE
+from tests.integration.recipes.clients import PASSWORD, Redis
+from tests.integration.recipes.deployment import PatientSandbox, edit, read_recipe
 
 OPTIONS = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'
 EXEC_API = "client.authentication.k8s.io/v1"

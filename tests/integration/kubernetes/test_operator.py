@@ -8,13 +8,13 @@ import time
 from typing import Any
 
 import tomllib
-from clusters import assert_stays
-from deployment import await_writes, lost_writes
-from harness import checked, output, until
-from image import IMAGE
-from installed import CHART, INSTANCES, OWN, Installed, InstalledTest
 
-from clients import PASSWORD, Load
+from tests.compat.harness import checked, output, until
+from tests.integration.kubernetes.clusters import assert_stays
+from tests.integration.kubernetes.image import IMAGE
+from tests.integration.kubernetes.installed import CHART, INSTANCES, OWN, Installed, InstalledTest
+from tests.integration.recipes.clients import PASSWORD, Load
+from tests.integration.recipes.deployment import await_writes, lost_writes
 
 POD = {"image": IMAGE, "image_pull_policy": "Never"}
 SLEEPER = {"command": "exec sleep 1000", "user": "1000", "kubernetes": POD, "update": {"bake": "1s"}}

@@ -6,8 +6,8 @@ import os
 import subprocess
 import unittest
 
-from clusters import Machine
-from image import IMAGE
+from tests.integration.kubernetes.clusters import Machine
+from tests.integration.kubernetes.image import IMAGE
 
 
 class RecipesTest(unittest.TestCase):

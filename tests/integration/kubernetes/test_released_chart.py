@@ -7,12 +7,18 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import image
-from deployment import await_writes, built_in, lost_writes
-from harness import skip, until
-from installed import CHART, CONTROLLERS, INSTANCES, OWN, Installed, InstalledTest
-
-from clients import PASSWORD, Load, Redis
+from tests.compat.harness import skip, until
+from tests.integration.kubernetes import image
+from tests.integration.kubernetes.installed import (
+    CHART,
+    CONTROLLERS,
+    INSTANCES,
+    OWN,
+    Installed,
+    InstalledTest,
+)
+from tests.integration.recipes.clients import PASSWORD, Load, Redis
+from tests.integration.recipes.deployment import await_writes, built_in, lost_writes
 
 RELEASE = "a3f745fc"
 

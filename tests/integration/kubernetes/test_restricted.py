@@ -6,10 +6,10 @@ import base64
 import os
 import unittest
 
-from clusters import Machine, assert_stays
-from deployment import PatientSandbox, built_in, edit
-from harness import until
-from image import IMAGE
+from tests.compat.harness import until
+from tests.integration.kubernetes.clusters import Machine, assert_stays
+from tests.integration.kubernetes.image import IMAGE
+from tests.integration.recipes.deployment import PatientSandbox, built_in, edit
 
 OPTIONS = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never", storage = "1GiB" }}'
 SLEEPER = 'command = "exec sleep 1000"\nuser = "1000"\nupdate.bake = "1s"\nvolume = {}'

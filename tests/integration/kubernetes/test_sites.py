@@ -13,14 +13,13 @@ import unittest
 from pathlib import Path
 from typing import Any
 
-import image
-from clusters import ROUTER, Cluster, Machine, assert_stays
-from deployment import Service, await_writes, edit, lost_writes, read_recipe
-from harness import output, run, until
-from installed import CHART, CONTROLLERS, INSTANCES, OWN, RemoteSandbox
-from store import request
-
-from clients import PASSWORD, Load, Redis
+from tests.compat.harness import output, run, until
+from tests.integration.kubernetes import image
+from tests.integration.kubernetes.clusters import ROUTER, Cluster, Machine, assert_stays
+from tests.integration.kubernetes.installed import CHART, CONTROLLERS, INSTANCES, OWN, RemoteSandbox
+from tests.integration.recipes.clients import PASSWORD, Load, Redis
+from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes, read_recipe
+from tests.integration.store import request
 
 ENDPOINTS = RemoteSandbox.endpoints.split(",")
 SITES, SHARDS = ["east", "west", "plain"], [0, 1]

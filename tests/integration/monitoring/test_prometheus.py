@@ -8,9 +8,9 @@ import time
 import urllib.error
 import urllib.parse
 
-from harness import free_address
-from monitoring import DEPLOY, RULES, dashboard
-from store import StoreTest, request_json
+from tests.compat.harness import free_address
+from tests.integration.monitoring.monitoring import DEPLOY, RULES, dashboard
+from tests.integration.store import StoreTest, request_json
 
 # A busy machine can meet the conditions of these alerts, though not for long enough to fire them.
 LOAD_DEPENDENT = {"HoldfastWritesSlow", "HoldfastDiskSlow", "HoldfastDiskSpaceLow"}

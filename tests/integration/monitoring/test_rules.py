@@ -6,8 +6,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from monitoring import DEPLOY, ROOT, RULES, alerts, anchors
-from store import StoreTest
+from tests.integration.monitoring.monitoring import DEPLOY, ROOT, RULES, alerts, anchors
+from tests.integration.store import StoreTest
 
 MINUTES = 90
 # A series that rises from 0 to 1 in the last minute.

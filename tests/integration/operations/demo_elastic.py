@@ -8,8 +8,8 @@ import sys
 import threading
 import time
 
-from demonstration import Keys, encoded, say, show
-from harness import Sandbox, until
+from tests.compat.harness import Sandbox, until
+from tests.integration.operations.demonstration import Keys, encoded, say, show
 
 TENANTS = [f"tenant-{number}" for number in range(16)]
 ORDERS = 200

@@ -9,8 +9,8 @@ import signal
 import sys
 import threading
 
-from demonstration import Keys, encoded, say, show
-from harness import Controller, Sandbox, until
+from tests.compat.harness import Controller, Sandbox, until
+from tests.integration.operations.demonstration import Keys, encoded, say, show
 
 ZONES = ["a", "b", "c"]
 TENANTS = [f"tenant-{number}" for number in range(12)]

@@ -6,7 +6,7 @@ import json
 import time
 from typing import Any
 
-from harness import Sandbox
+from tests.compat.harness import Sandbox
 
 STARTED = time.monotonic()
 

@@ -10,8 +10,8 @@ import signal
 import threading
 from pathlib import Path
 
-from harness import Controller, Sandbox, processes
-from store import StoreTest, request_json
+from tests.compat.harness import Controller, Sandbox, processes
+from tests.integration.store import StoreTest, request_json
 
 
 def encode(text: str) -> str:

@@ -6,8 +6,8 @@ import os
 import shutil
 import stat
 
-from harness import checked, run, skip
-from operations import OperationsTest
+from tests.compat.harness import checked, run, skip
+from tests.integration.operations.operations import OperationsTest
 
 
 class Tokens(OperationsTest):

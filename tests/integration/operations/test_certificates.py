@@ -10,8 +10,8 @@ import signal
 import ssl
 import time
 
-from harness import free_address, http_get, output
-from operations import Load, OperationsTest, encode
+from tests.compat.harness import free_address, http_get, output
+from tests.integration.operations.operations import Load, OperationsTest, encode
 
 LIFETIME_SECONDS = 60
 HOSTS = "--host=127.0.0.1,127.0.0.2,127.0.0.3"

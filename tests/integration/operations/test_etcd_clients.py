@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from operations import OperationsTest, encode
+from tests.integration.operations.operations import OperationsTest, encode
 
 
 class RollingRestart(OperationsTest):

@@ -7,9 +7,9 @@ import json
 import time
 from pathlib import Path
 
-from harness import output
-from operations import OperationsTest, encode
-from store import request, request_json
+from tests.compat.harness import output
+from tests.integration.operations.operations import OperationsTest, encode
+from tests.integration.store import request, request_json
 
 VOLUME = "volume = {}"
 

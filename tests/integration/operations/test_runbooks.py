@@ -6,7 +6,7 @@ import itertools
 import shutil
 import signal
 
-from operations import OperationsTest
+from tests.integration.operations.operations import OperationsTest
 
 SECRET = 'secrets.PASSWORD = "password"'
 

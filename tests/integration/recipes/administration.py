@@ -8,10 +8,9 @@ import shutil
 import signal
 from pathlib import Path
 
-from deployment import Member, RecipeTest, Service, built_in
-from harness import checked, run, send, until
-
-from clients import PASSWORD, Postgres
+from tests.compat.harness import checked, run, send, until
+from tests.integration.recipes.clients import PASSWORD, Postgres
+from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 
 class PostgresCase(RecipeTest):

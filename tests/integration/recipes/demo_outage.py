@@ -18,11 +18,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from demo_redis import say
-from deployment import RECIPES, Deployment, Member, Service, lost_writes
-from harness import HERE, Process, free_address, http_get, processes, send, until
-
-from clients import Redis
+from tests.compat.harness import HERE, Process, free_address, http_get, processes, send, until
+from tests.integration.recipes.clients import Redis
+from tests.integration.recipes.demo_redis import say
+from tests.integration.recipes.deployment import RECIPES, Deployment, Member, Service, lost_writes
 
 WEB = """
 name = "web"

@@ -6,10 +6,17 @@ import signal
 import sys
 import time
 
-from deployment import RECIPES, Deployment, Service, await_writes, edit, lost_writes, with_new_release
-from harness import until
-
-from clients import Load, Redis
+from tests.compat.harness import until
+from tests.integration.recipes.clients import Load, Redis
+from tests.integration.recipes.deployment import (
+    RECIPES,
+    Deployment,
+    Service,
+    await_writes,
+    edit,
+    lost_writes,
+    with_new_release,
+)
 
 STARTED = time.monotonic()
 

@@ -14,10 +14,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import DEADLINE, GOLDEN, Sandbox, free_address, http_get, output, processes, send, skip, until
-from store import StoreTest
-
-from clients import PASSWORD, Load
+from tests.compat.harness import (
+    DEADLINE,
+    GOLDEN,
+    Sandbox,
+    free_address,
+    http_get,
+    output,
+    processes,
+    send,
+    skip,
+    until,
+)
+from tests.integration.recipes.clients import PASSWORD, Load
+from tests.integration.store import StoreTest
 
 RECIPES = Path(__file__).resolve().parents[3] / "examples/recipes"
 

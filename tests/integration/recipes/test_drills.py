@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from administration import PostgresCase
-from harness import until
+from tests.compat.harness import until
+from tests.integration.recipes.administration import PostgresCase
 
 
 class DrillTest(PostgresCase):

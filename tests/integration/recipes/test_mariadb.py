@@ -7,10 +7,9 @@ import shutil
 import signal
 import subprocess
 
-from deployment import Member, RecipeTest, Service, built_in
-from harness import checked, run, until
-
-from clients import PASSWORD
+from tests.compat.harness import checked, run, until
+from tests.integration.recipes.clients import PASSWORD
+from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 ENVIRONMENT = {"PATH": os.environ["PATH"], "MYSQL_PWD": PASSWORD}
 

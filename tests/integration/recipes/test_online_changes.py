@@ -6,10 +6,9 @@ import os
 import re
 import subprocess
 
-from deployment import Member, RecipeTest, Service, built_in
-from harness import Failure, checked, output, run, until
-
-from clients import PASSWORD
+from tests.compat.harness import Failure, checked, output, run, until
+from tests.integration.recipes.clients import PASSWORD
+from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 AWKWARD = "it's a:\\ \"$password"
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import signal
 
-from administration import PostgresCase
-from deployment import Service, await_writes
-from harness import until
-
-from clients import Load
+from tests.compat.harness import until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.clients import Load
+from tests.integration.recipes.deployment import Service, await_writes
 
 
 class PoolerTest(PostgresCase):

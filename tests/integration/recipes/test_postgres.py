@@ -6,11 +6,10 @@ import contextlib
 import os
 import signal
 
-from deployment import RecipeTest, built_in
-from elected import ElectedScenarios
-from harness import send, until
-
-from clients import Postgres
+from tests.compat.harness import send, until
+from tests.integration.recipes.clients import Postgres
+from tests.integration.recipes.deployment import RecipeTest, built_in
+from tests.integration.recipes.elected import ElectedScenarios
 
 
 class PostgresTest(ElectedScenarios, RecipeTest):

@@ -7,9 +7,9 @@ import shutil
 import signal
 import time
 
-from administration import PostgresCase
-from deployment import Service, await_writes, edit, lost_writes, with_lines
-from harness import until
+from tests.compat.harness import until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes, with_lines
 
 
 class FaultsTest(PostgresCase):

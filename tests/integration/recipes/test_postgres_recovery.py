@@ -7,11 +7,10 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from administration import PostgresCase
-from deployment import Service, await_writes, edit, lost_writes
-from harness import free_address, http_get, until
-
-from clients import PASSWORD
+from tests.compat.harness import free_address, http_get, until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.clients import PASSWORD
+from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes
 
 # Writes WAL until about 700 bytes before a multiple of `size`.
 PAD_WAL = """do $$ declare rest int; begin loop

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 
-from administration import PostgresCase
-from deployment import await_writes
-from harness import http_get, until
-
-from clients import DatabaseError
+from tests.compat.harness import http_get, until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.clients import DatabaseError
+from tests.integration.recipes.deployment import await_writes
 
 
 class SettingsTest(PostgresCase):

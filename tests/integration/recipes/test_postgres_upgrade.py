@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import signal
 
-from administration import PostgresCase
-from deployment import Member, Service, built_in, edit
-from harness import skip, until
+from tests.compat.harness import skip, until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.deployment import Member, Service, built_in, edit
 
 HOOKS = ["upgrade_check", "dump", "upgrade", "promote", "follow"]
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import contextlib
 import re
 
-from administration import PostgresCase
-from deployment import Member, Service
-from harness import until
-
-from clients import PASSWORD
+from tests.compat.harness import until
+from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.clients import PASSWORD
+from tests.integration.recipes.deployment import Member, Service
 
 
 class UsersTest(PostgresCase):

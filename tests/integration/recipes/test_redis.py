@@ -6,12 +6,18 @@ import contextlib
 import shutil
 import signal
 
-import demo_outage
-from deployment import RecipeTest, Service, await_writes, built_in, edit, lost_writes
-from elected import ElectedScenarios
-from harness import until
-
-from clients import Redis
+from tests.compat.harness import until
+from tests.integration.recipes import demo_outage
+from tests.integration.recipes.clients import Redis
+from tests.integration.recipes.deployment import (
+    RecipeTest,
+    Service,
+    await_writes,
+    built_in,
+    edit,
+    lost_writes,
+)
+from tests.integration.recipes.elected import ElectedScenarios
 
 
 class RedisTest(ElectedScenarios, RecipeTest):

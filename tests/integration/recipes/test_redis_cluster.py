@@ -7,7 +7,9 @@ import os
 import shutil
 import signal
 
-from deployment import (
+from tests.compat.harness import send, until
+from tests.integration.recipes.clients import Redis, RedisCluster
+from tests.integration.recipes.deployment import (
     Member,
     RecipeTest,
     Service,
@@ -18,9 +20,6 @@ from deployment import (
     members,
     with_new_release,
 )
-from harness import send, until
-
-from clients import Redis, RedisCluster
 
 # Each of the thousands of slot moves waits for every primary's disk.
 RESHARDING_DEADLINE_S = 1200

@@ -8,7 +8,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from harness import require
+from tests.compat.harness import require
 
 FILES = Path(__file__).resolve().parents[3] / "recipes/redis"
 

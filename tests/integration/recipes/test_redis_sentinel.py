@@ -5,10 +5,17 @@ from __future__ import annotations
 import contextlib
 import shutil
 
-from deployment import RecipeTest, Service, await_writes, built_in, lost_writes, members, with_new_release
-from harness import until
-
-from clients import PASSWORD, Redis
+from tests.compat.harness import until
+from tests.integration.recipes.clients import PASSWORD, Redis
+from tests.integration.recipes.deployment import (
+    RecipeTest,
+    Service,
+    await_writes,
+    built_in,
+    lost_writes,
+    members,
+    with_new_release,
+)
 
 ORDER = ["redis", "sentinel", "proxy"]
 

@@ -6,11 +6,10 @@ import contextlib
 import os
 import signal
 
-import fixture
-from deployment import RecipeTest, Service, built_in, edit, lost_writes, read_recipe
-from harness import GOLDEN, checked, run, until
-
-from clients import PASSWORD, Postgres, Redis, RedisCluster
+from tests.compat import fixture
+from tests.compat.harness import GOLDEN, checked, run, until
+from tests.integration.recipes.clients import PASSWORD, Postgres, Redis, RedisCluster
+from tests.integration.recipes.deployment import RecipeTest, Service, built_in, edit, lost_writes, read_recipe
 
 
 class ReleasedTest(RecipeTest):

@@ -8,8 +8,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from deployment import RecipeTest, Service, built_in, edit
-from harness import Sandbox, binary, output, skip
+from tests.compat.harness import Sandbox, binary, output, skip
+from tests.integration.recipes.deployment import RecipeTest, Service, built_in, edit
 
 PATIENT = ['roles.timeout = "10s"', 'roles.failover_after = "10s"']
 

@@ -1,6 +1,7 @@
 """Debian hosts with their own disks, addresses, users and systemd, on which the package is installed.
 
-Use them only in the namespaces that run.py creates. The test is on the hosts' network, at 10.0.0.254.
+Use them only in the namespaces that the test runner creates. The test is on the hosts' network, at
+10.0.0.254.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ import unittest
 from pathlib import Path
 from typing import Any
 
-from harness import DEADLINE, binary, checked, output, run, spawn, until
+from tests.compat.harness import DEADLINE, binary, checked, output, run, spawn, until
 
+PROGRAMS = ["mmdebstrap", "dpkg-shlibdeps", "ip", "setpriv"]
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 NAMES = ["one", "two", "three", "four"]

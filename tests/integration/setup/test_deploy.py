@@ -8,8 +8,8 @@ import subprocess
 import sys
 import time
 
-from harness import http_get, until
-from machines import ROOT, Machine, SetupTest
+from tests.compat.harness import http_get, until
+from tests.integration.setup.machines import ROOT, Machine, SetupTest
 
 PAGE = (ROOT / "docs/operating/deploy.md").read_text()
 PSQL = "psql -h 127.0.0.1 -U app shop -XAtq"

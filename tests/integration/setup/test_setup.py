@@ -6,8 +6,8 @@ import json
 import re
 import time
 
-from harness import until
-from machines import NO_SYSTEMD, ROOT, Machine, SetupTest
+from tests.compat.harness import until
+from tests.integration.setup.machines import NO_SYSTEMD, ROOT, Machine, SetupTest
 
 # What `setup` could change.
 FINGERPRINT = "find /etc /var/lib/holdfast* -type f -print0 | sort -z | xargs -0 md5sum | md5sum"

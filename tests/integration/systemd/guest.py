@@ -11,7 +11,7 @@ import socket
 import subprocess
 from pathlib import Path
 
-from harness import DEADLINE, Sandbox, checked, output, until
+from tests.compat.harness import DEADLINE, Sandbox, checked, output, until
 
 HERE = Path(__file__).resolve().parent
 QEMU = "qemu-system-x86_64"

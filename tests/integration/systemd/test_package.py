@@ -12,8 +12,8 @@ import sys
 import unittest
 from typing import Any
 
-from guest import QEMU, Guest
-from harness import require, skip, until
+from tests.compat.harness import require, skip, until
+from tests.integration.systemd.guest import QEMU, Guest
 
 CONTROLLER, AGENT, BALANCER = "holdfast-controller", "holdfast-agent", "holdfast-lb@web"
 UNITS = [CONTROLLER, AGENT, BALANCER]

@@ -1,0 +1,1 @@
+"""The Python tests. `python3 -m tests` lists the suites and runs them."""

@@ -1,0 +1,1 @@
+"""What the releases stored and promised, checked against the current build."""

@@ -1,0 +1,1 @@
+"""The long suites, which run Holdfast together with other programs."""

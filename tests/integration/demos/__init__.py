@@ -1,0 +1,1 @@
+"""The examples that no other suite runs."""

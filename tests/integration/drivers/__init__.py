@@ -1,0 +1,1 @@
+"""The manual's promises on processes, containers and Pods."""

@@ -1,0 +1,1 @@
+"""Durable handlers under agents."""

@@ -1,0 +1,1 @@
+"""Renewals, restores, restarts and runbooks."""

@@ -1,0 +1,1 @@
+"""`holdfast setup` and the deployment page on hosts with systemd."""

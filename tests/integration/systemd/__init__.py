@@ -1,0 +1,1 @@
+"""The Debian package in a virtual machine."""
