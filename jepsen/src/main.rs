@@ -7,6 +7,7 @@
 //! The harness never touches the machine's own network, mounts or processes. Everything lives in namespaces
 //! that end with the run.
 
+mod attempt;
 mod clock;
 mod cluster;
 mod common;
@@ -67,7 +68,7 @@ Examples:
   jepsen/run recovery --fault kill --rounds 50     how long writes and reads pause after a leader is killed
   jepsen/run judge jepsen/store/latest             check a saved run again
 
-Exit status: 0 passed; 1 a guarantee was violated or a goal missed; 2 undecided, or too few faults or operations; 3 the harness failed."
+Exit status: 0 passed; 1 a guarantee was violated or a goal missed; 2 undecided, or too few faults or operations in every attempt; 3 the harness failed."
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -76,8 +77,11 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one chaos test
+    /// Run one chaos test, and repeat it if it exercises too little
     Run(Box<Options>),
+    /// Run one chaos test once; `run` and `soak` start these themselves
+    #[command(hide = true)]
+    Attempt(Box<Options>),
     /// Run many chaos tests in sequence, with consecutive seeds
     Soak(Box<soak::Soak>),
     /// Measure how long writes and reads pause after a single fault, and compare with the goals
@@ -109,10 +113,12 @@ enum Command {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.verb {
-        Command::Run(options) => run_once(&options),
-        Command::Drive { endpoints, options } => {
-            run::drive(&options, endpoints).and_then(|report| print_report(&options, &report))
-        }
+        Command::Run(options) => run_and_repeat(&options),
+        Command::Attempt(options) => run_once(&options),
+        Command::Drive { endpoints, options } => run::drive(&options, endpoints).and_then(|report| {
+            print_report(&options, &report)?;
+            Ok(report.judgement.verdict.status())
+        }),
         Command::Judge(recheck) => recheck.run(),
         Command::Soak(soak) => soak::soak(&soak, soak.run.ground.seed()),
         Command::Recovery(recovery) => recover(&recovery),
@@ -135,10 +141,23 @@ fn main() -> ExitCode {
     }
 }
 
+fn run_and_repeat(options: &Options) -> Result<u8> {
+    let attempts = attempt::run(
+        options,
+        options.time,
+        options.ground.seed(),
+        options.ground.output,
+    )?;
+    print!("{}", attempts.last.summary);
+    Ok(attempts.last.status)
+}
+
 fn run_once(options: &Options) -> Result<u8> {
     isolation::enter()?;
     hosts::check()?;
-    print_report(options, &run::run(options)?)
+    let report = run::run(options)?;
+    print_report(options, &report)?;
+    Ok(attempt::status(&report.judgement))
 }
 
 fn recover(options: &Recovery) -> Result<u8> {
@@ -147,12 +166,12 @@ fn recover(options: &Recovery) -> Result<u8> {
     recovery::recovery(options)
 }
 
-fn print_report(options: &Options, report: &Report) -> Result<u8> {
+fn print_report(options: &Options, report: &Report) -> Result<()> {
     match options.ground.output {
         Format::Text => print!("{}", report.text()),
         Format::Json => println!("{}", serde_json::to_string_pretty(report)?),
     }
-    Ok(report.judgement.verdict.status())
+    Ok(())
 }
 
 fn list() {

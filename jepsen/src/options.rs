@@ -24,7 +24,7 @@ pub struct Options {
     /// Clients per workload.
     #[arg(long, default_value_t = 4)]
     pub clients: u64,
-    /// Minimum average of successful operations per second. A slower run is inconclusive.
+    /// Minimum average of successful operations per second. A slower run is repeated.
     #[arg(long, default_value_t = 100.0)]
     pub rate: f64,
     /// Shortest and longest time between two faults, in milliseconds.

@@ -1,20 +1,26 @@
 //! Soak tests: a long chaos test split into slices. Each slice is a separate run with a new cluster and the
 //! next seed, which keeps histories short enough to check and localizes failures.
+//!
+//! The requested time sets how many faults and operations the test must have. A slow machine runs further slices
+//! until it has them.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use serde_json::Value;
 
+use crate::attempt::{self, Attempts};
+use crate::common::Format;
 use crate::options::{Options, duration};
 
-/// Required number of faults with an observed effect per hour.
+/// Required number of faults with an observed effect per requested hour.
 const MIN_FAULTS_PER_HOUR: f64 = 300.0;
-/// Required number of successful operations per hour.
+/// Required number of successful operations per requested hour.
 const MIN_OPERATIONS_PER_HOUR: f64 = 500_000.0;
+/// How many times the planned number of slices may run to meet these requirements.
+const SLICES_FACTOR_MAX: u64 = 2;
 const HOUR_S: f64 = 3600.0;
 
 /// Options of a soak test.
@@ -39,6 +45,8 @@ struct SoakTotals {
     states: u64,
     /// Number of slices by cluster size.
     nodes: BTreeMap<u64, u64>,
+    /// Attempts that exercised too little and were repeated.
+    repeated: usize,
     worst: u8,
     failed: Vec<String>,
     kinds: BTreeMap<String, u64>,
@@ -47,25 +55,36 @@ struct SoakTotals {
 /// Runs the slices. Returns their worst exit status, or 2 if they passed with too few faults or operations.
 pub fn soak(soak: &Soak, first_seed: u64) -> Result<u8> {
     ensure!(!soak.slice.is_zero(), "--slice must be greater than zero");
-    let slices = soak.run.time.as_secs().div_ceil(soak.slice.as_secs()).max(1);
+    run_slices(soak.run.time, soak.slice, first_seed, |seed| {
+        attempt::run(&soak.run, soak.slice, seed, Format::Json)
+    })
+}
+
+fn run_slices(
+    time: Duration,
+    slice_time: Duration,
+    first_seed: u64,
+    mut run_slice: impl FnMut(u64) -> Result<Attempts>,
+) -> Result<u8> {
+    let planned = time.as_secs().div_ceil(slice_time.as_secs()).max(1);
     let mut totals = SoakTotals::default();
-    for slice in 0..slices {
+    for slice in 0..planned * SLICES_FACTOR_MAX {
+        if slice >= planned && (totals.worst != 0 || totals.suffice_for(time)) {
+            break;
+        }
         let seed = first_seed + slice;
-        eprintln!("jepsen: slice {} of {slices}, seed {seed}", slice + 1);
-        let (status, report) = run_slice(soak, seed)?;
-        totals.add(seed, status, &report);
+        eprintln!("jepsen: slice {} ({planned} are planned), seed {seed}", slice + 1);
+        totals.add(seed, &run_slice(seed)?);
         eprintln!("jepsen: {}", totals.text());
     }
-    let hours = totals.seconds / HOUR_S;
-    let insufficient = (totals.observed_faults as f64) < MIN_FAULTS_PER_HOUR * hours
-        || (totals.operations as f64) < MIN_OPERATIONS_PER_HOUR * hours;
+    let insufficient = !totals.suffice_for(time);
     println!("{}", totals.text());
     for line in &totals.failed {
         println!("  {line}");
     }
     if insufficient {
         println!(
-            "  inconclusive: {MIN_FAULTS_PER_HOUR} observed faults and {MIN_OPERATIONS_PER_HOUR} operations per hour are required"
+            "  inconclusive: {MIN_FAULTS_PER_HOUR} observed faults and {MIN_OPERATIONS_PER_HOUR} operations per hour of --time are required"
         );
     }
     Ok(match totals.worst {
@@ -74,26 +93,18 @@ pub fn soak(soak: &Soak, first_seed: u64) -> Result<u8> {
     })
 }
 
-fn run_slice(soak: &Soak, seed: u64) -> Result<(u8, Value)> {
-    let program = std::env::current_exe().context("cannot locate the current executable")?;
-    let args = soak.run.to_args(soak.slice, seed);
-    let output = Command::new(program)
-        .arg("run")
-        .args(&args)
-        .args(["-o", "json"])
-        .stderr(Stdio::inherit())
-        .output()
-        .context("cannot run a slice")?;
-    let status = output
-        .status
-        .code()
-        .and_then(|code| u8::try_from(code).ok())
-        .unwrap_or(3);
-    Ok((status, serde_json::from_slice(&output.stdout).unwrap_or_default()))
-}
-
 impl SoakTotals {
-    fn add(&mut self, seed: u64, status: u8, report: &Value) {
+    fn suffice_for(&self, time: Duration) -> bool {
+        let hours = time.as_secs_f64() / HOUR_S;
+        self.observed_faults as f64 >= MIN_FAULTS_PER_HOUR * hours
+            && self.operations as f64 >= MIN_OPERATIONS_PER_HOUR * hours
+    }
+
+    /// Counts a slice's last attempt.
+    fn add(&mut self, seed: u64, attempts: &Attempts) {
+        let status = attempts.last.status;
+        let report: Value = serde_json::from_str(&attempts.last.summary).unwrap_or_default();
+        self.repeated += attempts.repeated;
         self.seconds += report["seconds"].as_f64().unwrap_or_default();
         self.operations += report["ok"].as_u64().unwrap_or_default();
         self.faults += report["faults"].as_u64().unwrap_or_default();
@@ -123,7 +134,7 @@ impl SoakTotals {
     fn text(&self) -> String {
         format!(
             "{:.0} s of load, {} operations ({:.0}/s), {} faults {:?}, {} observed, {} full state transfers, \
-             slices by cluster size {:?}, {} failed",
+             slices by cluster size {:?}, {} repeated, {} failed",
             self.seconds,
             self.operations,
             self.operations as f64 / self.seconds.max(0.001),
@@ -132,6 +143,7 @@ impl SoakTotals {
             self.observed_faults,
             self.states,
             self.nodes,
+            self.repeated,
             self.failed.len()
         )
     }
@@ -140,22 +152,53 @@ impl SoakTotals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::attempt::Attempt;
+
+    fn slice(status: u8, operations: u64) -> Attempts {
+        let report = serde_json::json!({
+            "seconds": 10.0, "ok": operations, "faults": 200, "cluster": { "nodes": 5 },
+            "by_kind": { "kill": { "begun": 200, "seen": 100 } },
+        });
+        Attempts {
+            repeated: 0,
+            last: Attempt {
+                status,
+                summary: report.to_string(),
+            },
+        }
+    }
 
     #[test]
     fn the_worst_slice_decides() {
         for (statuses, worst) in [(&[0, 2, 3][..], 3), (&[3, 1, 0], 1), (&[0, 0], 0), (&[2, 0], 2)] {
             let mut totals = SoakTotals::default();
             for status in statuses {
-                let report = serde_json::json!({
-                    "seconds": 10.0, "ok": 100, "faults": 2, "cluster": { "nodes": 5 },
-                    "by_kind": { "kill": { "begun": 2, "seen": 1 } },
-                });
-                totals.add(1, *status, &report);
+                totals.add(1, &slice(*status, 100));
             }
+            let count = statuses.len() as u64;
             assert_eq!(totals.worst, worst, "{statuses:?}");
-            assert_eq!(totals.kinds["kill"], 2 * statuses.len() as u64);
-            assert_eq!(totals.observed_faults, statuses.len() as u64);
-            assert_eq!(totals.nodes, BTreeMap::from([(5, statuses.len() as u64)]));
+            assert_eq!(totals.kinds["kill"], 200 * count);
+            assert_eq!(totals.observed_faults, 100 * count);
+            assert_eq!(totals.nodes, BTreeMap::from([(5, count)]));
+        }
+    }
+
+    #[test]
+    fn a_slow_machine_runs_a_bounded_number_of_further_slices() {
+        let hour = Duration::from_secs(3600);
+        // The status and the operations of each slice, then the final status and the number of slices.
+        for (status, operations, expected) in [
+            (0, 125_000, (0, 4)),
+            (0, 100_000, (0, 5)),
+            (0, 1000, (2, 8)),
+            (1, 1000, (1, 4)),
+        ] {
+            let mut slices = 0;
+            let result = run_slices(hour, hour / 4, 1, |_| {
+                slices += 1;
+                Ok(slice(status, operations))
+            });
+            assert_eq!((result.expect("soak"), slices), expected);
         }
     }
 }
