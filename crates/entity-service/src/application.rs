@@ -13,7 +13,6 @@ use node::{Core, KeySpace, ServerError};
 use proto::v1;
 use tonic::Response;
 use types::entity::ENTITY_TICKET_MS;
-use types::epoch::{ENTITIES_SINCE, JOURNALS_SINCE, SIGNALS_SINCE};
 
 use crate::convert;
 
@@ -33,7 +32,7 @@ fn refused(kind: RefusalKind, text: String) -> ServerError {
 }
 
 impl Application {
-    /// Looks up a service. Fails until all nodes know the commands and queries of entities.
+    /// Looks up a service.
     pub(crate) async fn find(
         core: &Arc<Core>,
         namespace: &str,
@@ -47,36 +46,8 @@ impl Application {
             }
             found => found?,
         };
-        if core.map().version() < ENTITIES_SINCE {
-            let text = format!("entities require cluster version {ENTITIES_SINCE}; upgrade all nodes");
-            return Err(ServerError::Unavailable { text });
-        }
         let core = core.clone();
         Ok(Application { core, space })
-    }
-
-    /// Whether all nodes know invocations, and the commands and queries that came with them.
-    pub(crate) fn has_journals(&self) -> bool {
-        self.core.map().version() >= JOURNALS_SINCE
-    }
-
-    pub(crate) fn require_journals(&self) -> Result<(), ServerError> {
-        let text = format!("requires cluster version {JOURNALS_SINCE}; upgrade all nodes");
-        self.has_journals()
-            .then_some(())
-            .ok_or(ServerError::Unavailable { text })
-    }
-
-    /// Whether all nodes know signals, and what came with them.
-    pub(crate) fn has_signals(&self) -> bool {
-        self.core.map().version() >= SIGNALS_SINCE
-    }
-
-    pub(crate) fn require_signals(&self) -> Result<(), ServerError> {
-        let text = format!("requires cluster version {SIGNALS_SINCE}; upgrade all nodes");
-        self.has_signals()
-            .then_some(())
-            .ok_or(ServerError::Unavailable { text })
     }
 
     /// Repeats a cancellation until it has searched the whole mailbox. `selected` describes what it must find, if anything.
@@ -85,7 +56,6 @@ impl Application {
         mut cancel: Cancel,
         selected: Option<String>,
     ) -> Result<v1::CanceledMessages, ServerError> {
-        self.require_journals()?;
         let mut removed = 0;
         loop {
             let result: CancelResult = result_of(self.propose(EntityChange::Cancel(cancel.clone())).await?)?;

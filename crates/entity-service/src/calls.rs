@@ -83,11 +83,8 @@ impl RouteSource for Application {
     }
 
     async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
-        self.require_journals().map_err(to_error)?;
         let mut update = convert::update(message_update(call));
-        if call.kind() == v1::EntityCallKind::CallSignal {
-            self.require_signals().map_err(to_error)?;
-        } else if self.has_signals() {
+        if call.kind() != v1::EntityCallKind::CallSignal {
             update
                 .actions
                 .iter_mut()

@@ -15,10 +15,10 @@ pub(crate) fn each<A, B>(items: Vec<A>, convert: impl FnMut(A) -> B) -> Vec<B> {
     items.into_iter().map(convert).collect()
 }
 
-/// Converts a heartbeat. Without `has_journals`, it drops what older controllers would.
-pub(crate) fn member(heartbeat: v1::MemberHeartbeat, stream: u64, has_journals: bool) -> Member {
+/// Converts a heartbeat.
+pub(crate) fn member(heartbeat: v1::MemberHeartbeat, stream: u64) -> Member {
     let declared = heartbeat.member.unwrap_or_default();
-    let mut member = Member {
+    Member {
         id: declared.id,
         name: declared.name,
         address: declared.address,
@@ -26,17 +26,15 @@ pub(crate) fn member(heartbeat: v1::MemberHeartbeat, stream: u64, has_journals: 
         draining: declared.draining,
         active: declared.active,
         stream,
-        ..Member::default()
-    };
-    if has_journals {
-        member.methods = heartbeat.methods;
-        member.missing = heartbeat.missing;
-        member.handover = heartbeat.handover.map(|handover| Handover {
+        methods: heartbeat.methods,
+        missing: heartbeat.missing,
+        handover: heartbeat.handover.map(|handover| Handover {
             generation: handover.generation,
             finishing: handover.finishing,
-        });
+        }),
+        has_signals: heartbeat.signals,
+        ..Member::default()
     }
-    member
 }
 
 /// Converts the result of an `Application` query for the member `id`.

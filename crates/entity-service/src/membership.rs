@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use entity_machine::{Disconnect, EntityChange, EntityQueryResult, Heartbeat, Member};
+use entity_machine::{Disconnect, EntityChange, EntityQueryResult, Heartbeat};
 use node::ServerError;
 use node::rpc::RpcStream;
 use planner::entities::plan_shards;
@@ -134,13 +134,8 @@ impl Attachment {
             let text = "the namespace, the service and the member's ID must not change within a stream";
             return Err(Status::invalid_argument(text));
         }
-        let journals = self.application.has_journals();
-        let signals = self.application.has_signals();
         let change = EntityChange::Heartbeat(Heartbeat {
-            member: Member {
-                has_signals: signals && heartbeat.signals,
-                ..convert::member(heartbeat, self.stream, journals)
-            },
+            member: convert::member(heartbeat, self.stream),
             ticket_key: self.ticket_key.clone(),
         });
         let renewed = self.application.propose(change).await;
@@ -149,8 +144,8 @@ impl Attachment {
         let observed = self.assign().await?;
         let grants = self.call.grants().map_err(|denial| denial.status())?;
         Ok(v1::MemberStatus {
-            journals,
-            signals,
+            journals: true,
+            signals: true,
             ticket_key: if grants.enforced {
                 observed.application.ticket_key.to_vec()
             } else {

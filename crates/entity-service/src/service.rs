@@ -38,10 +38,7 @@ impl EntitiesService {
         request: v1::ParkedMessagesRequest,
     ) -> RpcResult<v1::EntityChanged> {
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        if request.force {
-            application.require_journals()?;
-        }
-        let is_guarded = kind == ManageKind::Delete && application.has_journals();
+        let is_guarded = kind == ManageKind::Delete;
         let caller = || auth::current().map_or_else(|_| Initiator::anonymous(), |call| call.initiator());
         let manage = Manage {
             kind: kind.into(),
@@ -87,12 +84,6 @@ impl Entities for EntitiesService {
     async fn list(&self, request: Request<v1::ListEntitiesRequest>) -> RpcResult<v1::ListEntitiesResponse> {
         let request = request.into_inner();
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        if request.running {
-            application.require_journals()?;
-        }
-        if request.finished {
-            application.require_signals()?;
-        }
         if u8::from(request.running) + u8::from(request.parked) + u8::from(request.finished) > 1 {
             return Err(Status::invalid_argument(
                 "set only one of `parked`, `running` and `finished`",
@@ -147,7 +138,6 @@ impl Entities for EntitiesService {
     async fn get_result(&self, request: Request<v1::EntityRequestId>) -> RpcResult<v1::EntityResult> {
         let request = request.into_inner();
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        application.require_journals()?;
         let query = EntityQueryKind::Result(RequestId {
             entity: request.entity,
             request_id: request.request_id,

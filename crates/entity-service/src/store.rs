@@ -38,6 +38,13 @@ impl EntityStore for StoreService {
         let mut heartbeats = request.into_inner();
         let first = heartbeats.message().await?;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream has no heartbeat"))?;
+        if !first.signals {
+            return Err(Status::failed_precondition(format!(
+                "cannot attach a member of service {:.128}, because its SDK is too old to know signals; rebuild it with the current \
+                 holdfast-entity crate, or run it with the current Python package and holdfast binary",
+                first.name
+            )));
+        }
         let application = Application::find(&self.core, &first.namespace, &first.name).await?;
         let attachment = Attachment::new(application, first, auth::current()?, self.metrics.clone());
         Ok(Response::new(attachment.spawn(heartbeats, self.draining.clone())))
@@ -134,11 +141,6 @@ impl EntityStore for StoreService {
     ) -> RpcResult<v1::CheckReplayResponse> {
         let request = request.into_inner();
         let application = Application::find(&self.core, &request.namespace, &request.name).await?;
-        if !application.has_signals() {
-            return Err(Status::unimplemented(
-                "the replay check requires cluster version 15; upgrade all nodes",
-            ));
-        }
         let version = request.version;
         if let Some(mut mismatch) = request.verdict {
             mismatch.truncate(mismatch.floor_char_boundary(ENTITY_ERROR_BYTES));

@@ -150,7 +150,7 @@ impl Member {
     /// # Errors
     ///
     /// `Failed` if a failure was escalated past the root; `Invalid` if a type is invalid or the member has already run;
-    /// `Invalid`, `Denied` or `Unimplemented` if the controllers reject the member.
+    /// `Invalid` or `Denied` if the controllers reject the member.
     pub async fn run(
         &self,
         handlers: Arc<dyn Handlers>,
@@ -229,16 +229,6 @@ impl Shared {
             loads,
             commits,
         }
-    }
-
-    /// Whether the controllers know invocations.
-    fn has_journals(&self) -> bool {
-        self.membership.view().is_some_and(|view| view.has_journals)
-    }
-
-    /// Whether they know signals, and what came with them.
-    fn has_signals(&self) -> bool {
-        self.membership.view().is_some_and(|view| view.has_signals)
     }
 
     fn max_attempts(&self) -> u32 {

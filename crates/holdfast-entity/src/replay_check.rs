@@ -70,7 +70,6 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// A cluster that lacks the check has nothing to replay.
     async fn send(&self) -> Result<v1::CheckReplayResponse, Error> {
         loop {
             match self
@@ -79,9 +78,6 @@ impl Check<'_> {
                 .await
                 .map_err(Error::from)
             {
-                Err(error) if error.kind == ErrorKind::Unimplemented => {
-                    return Ok(v1::CheckReplayResponse::default());
-                }
                 Err(error) if error.kind == ErrorKind::Unavailable => {
                     tracing::warn!(%error, "cannot read the open journals; retrying");
                     sleep(RETRY_DELAY).await;

@@ -32,8 +32,6 @@ pub fn plan_shards(observed: &EntityQueryResult) -> Option<Assign> {
         (
             !member.draining,
             can_read_all(member, &observed.usage.schemas),
-            member.handover.is_some() || !observed.usage.has_journals,
-            member.has_signals || !observed.usage.has_signals,
             missing.iter().all(|name| has(member, name)),
         )
     };

@@ -125,8 +125,7 @@ impl Actor {
     async fn round(&mut self, info: &TypeInfo) {
         let wants_messages = take(&mut self.work.is_woken) || !self.entity.is_usable;
         let needs_confirmation = |call: &Call| call.request.kind() != EntityCallKind::CallStale;
-        let needs_lookup =
-            self.work.calls.iter().any(|call| !call.is_new) && self.runtime.shared.has_journals();
+        let needs_lookup = self.work.calls.iter().any(|call| !call.is_new);
         let mut due = Due::Messages(Vec::new());
         if wants_messages || needs_lookup || self.work.reads.iter().any(needs_confirmation) {
             let Some(loaded) = Box::pin(self.load(wants_messages, info)).await else {
@@ -260,8 +259,7 @@ impl Actor {
 
     /// Reads the entity, and the rest of its journal if that has several pages.
     async fn fetch(&mut self, messages: bool) -> Result<v1::LoadedEntity, Error> {
-        let journals = self.runtime.shared.has_journals();
-        let repeated = self.work.calls.iter().filter(|call| journals && !call.is_new);
+        let repeated = self.work.calls.iter().filter(|call| !call.is_new);
         let mut request = v1::LoadEntity {
             entity: self.name.to_string(),
             version: self.entity.version,

@@ -107,7 +107,7 @@ impl Runtime {
         let membership = &self.shared.membership;
         let is_elsewhere = membership
             .view()
-            .is_some_and(|view| view.has_journals && view.has_elsewhere(self.shared.id, &name));
+            .is_some_and(|view| view.has_elsewhere(self.shared.id, &name));
         if is_elsewhere && self.missing.lock().insert(name, Instant::now()).is_none() {
             membership.request_heartbeat();
         }

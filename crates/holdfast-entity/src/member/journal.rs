@@ -52,10 +52,9 @@ pub(crate) struct Journal {
     runtime: Arc<Runtime>,
     /// The entity in whose task the handler runs.
     task: Option<Arc<str>>,
-    /// False for a read-only call, and while the controllers do not know invocations.
+    /// False for a read-only call.
     is_recorded: bool,
     is_durable: bool,
-    has_signals: bool,
     /// See [`Job::is_keyed`].
     is_keyed: bool,
     /// See [`crate::Handlers::blocks_when_parked`].
@@ -108,21 +107,19 @@ impl Journal {
     /// Creates the journal of a handler that writes.
     pub(super) fn new(runtime: &Arc<Runtime>, entity: &Arc<str>, job: &Job) -> Arc<Journal> {
         let kind = entity.split_once('/').unwrap_or_default().0;
-        let is_recorded = runtime.shared.has_journals();
-        let is_durable = is_recorded && runtime.handlers.is_durable(kind, job.method());
+        let is_durable = runtime.handlers.is_durable(kind, job.method());
         let running = match job {
             Job::Message(message) => Some(message),
             Job::Activate | Job::Call(_) => None,
         };
-        let blank = Journal::blank(runtime, Some(entity));
         Arc::new(Journal {
-            is_recorded,
-            is_keyed: blank.has_signals && job.is_keyed(),
+            is_recorded: true,
+            is_keyed: job.is_keyed(),
             blocks_when_parked: runtime.handlers.blocks_when_parked(kind),
             is_durable,
             is_retried: is_durable || !job.is_call() || job.is_retried_by_caller(),
             state: Mutex::new(State::new(running)),
-            ..blank
+            ..Journal::blank(runtime, Some(entity))
         })
     }
 
@@ -139,7 +136,6 @@ impl Journal {
             task: task.cloned(),
             is_recorded: false,
             is_durable: false,
-            has_signals: runtime.shared.has_signals(),
             is_keyed: false,
             blocks_when_parked: None,
             keys: OnceLock::new(),
@@ -166,9 +162,7 @@ impl Journal {
 
     /// See [`Keys::name_messages`].
     pub(super) fn name_messages(&self, actions: &mut [v1::EntityAction]) {
-        if self.has_signals {
-            self.keys().name_messages(actions);
-        }
+        self.keys().name_messages(actions);
     }
 
     /// Returns when the handler times out.
@@ -368,8 +362,8 @@ impl Journal {
     /// Returns the recorded step that matches `asked`, or records that. Unless it has ended, the owner is confirmed.
     async fn begin(&self, asked: v1::JournalStep) -> Result<Begun<'_>, Error> {
         if !self.is_recorded {
-            let message = "this step needs cluster version 14; upgrade all controllers";
-            return Err(Error::new(ErrorKind::Unimplemented, message));
+            let message = "a read-only call cannot take this step";
+            return Err(Error::new(ErrorKind::Invalid, message));
         }
         let recorded = self.claim(&asked);
         let is_new = recorded.is_none();

@@ -25,8 +25,6 @@ pub(super) struct View {
     pub(super) application: v1::Application,
     /// The application's options, with defaults.
     pub(super) options: v1::EntityOptions,
-    pub(super) has_journals: bool,
-    pub(super) has_signals: bool,
     pub(super) handovers: Vec<v1::Handover>,
     pub(super) other_methods: Vec<String>,
     ticket_key: Vec<u8>,
@@ -50,8 +48,6 @@ impl View {
                 ..options
             },
             application,
-            has_journals: status.journals,
-            has_signals: status.signals,
             handovers: status.handovers,
             other_methods: status.other_methods,
             ticket_key: status.ticket_key,

@@ -178,12 +178,10 @@ impl Server {
             call.request_id = shared.router.new_request_id();
             is_new = true;
         }
-        let has_journals = view.has_journals;
-        let has_signals = view.has_signals;
         drop(view);
-        call.step = call
-            .step
-            .filter(|_| has_journals && call.kind == i32::from(EntityCallKind::CallDurable));
+        if call.kind != i32::from(EntityCallKind::CallDurable) {
+            call.step = None;
+        }
         let memory = self
             .memory
             .try_acquire_many((call.payload.len() + CALL_OVERHEAD_BYTES) as u32);
@@ -195,12 +193,8 @@ impl Server {
             Error::new(ErrorKind::Exhausted, message)
         })?;
         match call.kind() {
-            EntityCallKind::CallSignal if !has_signals => Err(Error::new(
-                ErrorKind::Unimplemented,
-                "signals need cluster version 15; upgrade all controllers",
-            )),
             EntityCallKind::CallSignal => Box::pin(self.store_message(call, true)).await,
-            EntityCallKind::CallSend => Box::pin(self.store_message(call, has_journals && !is_new)).await,
+            EntityCallKind::CallSend => Box::pin(self.store_message(call, !is_new)).await,
             EntityCallKind::CallWake => {
                 shared
                     .table
@@ -221,7 +215,7 @@ impl Server {
                     Some(Call {
                         request: call,
                         is_new,
-                        is_suspect: request.interrupted && has_signals,
+                        is_suspect: request.interrupted,
                         digest,
                         reply,
                     }),
@@ -250,11 +244,8 @@ impl Server {
             .ok_or_else(not_owner)?;
         let mut update = message_update(&call);
         let mut outcome = Ok(Vec::new());
-        if runtime.shared.has_signals() {
-            update
-                .actions
-                .iter_mut()
-                .for_each(|send| send.handler_id.clone_from(&call.request_id));
+        for send in &mut update.actions {
+            send.handler_id.clone_from(&call.request_id);
         }
         if !keeps_result {
             update.actions.iter_mut().for_each(|send| send.request_id.clear());

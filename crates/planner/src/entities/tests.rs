@@ -77,15 +77,12 @@ fn shards_follow_a_handler_that_was_asked_for() {
 }
 
 #[test]
-fn shards_leave_a_member_that_lacks_a_patch_or_signals() {
+fn shards_leave_a_member_that_lacks_a_patch() {
     let mut observed = application(&[1, 2, 1, 2, 1, 2], &[1, 2]);
     observed.members[0].missing.push("$audit".into());
     assert_eq!(owners(&observed), [2; 6]);
     observed.members[1].missing.push("$audit".into());
     assert_eq!(plan_shards(&observed), None);
-    observed.usage.has_signals = true;
-    observed.members[0].has_signals = true;
-    assert_eq!(owners(&observed), [1; 6]);
 }
 
 #[test]

@@ -264,6 +264,7 @@ async fn a_version_with_a_newer_schema_is_not_rolled_back() -> Result<()> {
         &format!("{application}\nupdate.max_failures = 0\nrestart.max = 1"),
     )?;
     let heartbeat = v1::MemberHeartbeat {
+        signals: true,
         namespace: "default".into(),
         name: "web".into(),
         member: Some(v1::ApplicationMember {

@@ -65,8 +65,7 @@ impl Actor {
     pub(super) fn complete_failure(&self, failure: &mut v1::HandlerFailure, job: &Job, info: &TypeInfo) {
         let runtime = &self.runtime;
         failure.max_attempts = self.max_attempts_of(job);
-        failure.blocks =
-            runtime.shared.has_signals() && runtime.handlers.blocks_when_parked(&info.name) == Some(true);
+        failure.blocks = runtime.handlers.blocks_when_parked(&info.name) == Some(true);
         if let Job::Message(message) = job
             && job.is_keyed()
         {

@@ -93,9 +93,6 @@ impl Actor {
         info: &TypeInfo,
     ) -> Option<Admitted> {
         let mut admitted = Admitted::FREELY;
-        if !runtime.shared.has_journals() {
-            return Some(admitted);
-        }
         if let Some(position) = messages.iter().position(is_isolated) {
             messages.truncate(position.max(1));
             self.work.is_woken = true;

@@ -248,10 +248,9 @@ impl Journal {
             id: state.id,
             next_step: state.next_step,
             progress: state.progress.as_ref().filter(is_news).cloned(),
-            blocks: self.has_signals
-                && self
-                    .blocks_when_parked
-                    .unwrap_or(self.is_durable && state.uses_signals),
+            blocks: self
+                .blocks_when_parked
+                .unwrap_or(self.is_durable && state.uses_signals),
             ..Default::default()
         }
     }

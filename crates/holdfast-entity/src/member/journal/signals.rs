@@ -3,7 +3,7 @@
 use super::Journal;
 use crate::error::{Outcome, from_response};
 use crate::replay::{Branch, marker};
-use crate::{Error, ErrorKind, v1};
+use crate::v1;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -13,12 +13,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Journal {
     /// Only the controllers end a wait, so that a signal and the timeout cannot both win.
     pub(crate) async fn wait_for(&self, asked: v1::JournalStep) -> Outcome {
-        if !self.has_signals {
-            return Err(Error::new(
-                ErrorKind::Unimplemented,
-                "signals need cluster version 15; upgrade all controllers",
-            ));
-        }
         self.state.lock().uses_signals = true;
         let wait = async {
             // A recorded wait is not committed again yet. The rerun may be about to abandon it, and it would take a signal.
@@ -44,11 +38,8 @@ impl Journal {
         self.perform(wait).await
     }
 
-    /// A marker is committed with the next step. A cluster that cannot store one takes the old branch.
+    /// A marker is committed with the next step.
     pub(crate) fn patched(&self, name: &str, is_deprecated: bool) -> bool {
-        if !self.has_signals {
-            return false;
-        }
         let mut state = self.state.lock();
         let branch = state.replay.branch(name);
         state.uses_signals |= branch != Branch::Old;
@@ -61,12 +52,11 @@ impl Journal {
     }
 
     pub(crate) fn marked_patches(&self) -> Option<Vec<String>> {
-        let marked = self.state.lock().replay.marked_patches();
-        marked.or_else(|| (!self.has_signals).then(Vec::new))
+        self.state.lock().replay.marked_patches()
     }
 
     pub(crate) fn set_progress(&self, progress: Vec<u8>) {
-        self.state.lock().progress = Some(progress).filter(|_| self.has_signals);
+        self.state.lock().progress = Some(progress);
     }
 
     pub(crate) fn allow_cancel(&self) {

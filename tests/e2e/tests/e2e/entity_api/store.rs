@@ -13,6 +13,7 @@ use super::{TIMEOUT, apply, call};
 
 pub fn heartbeat(service: &ServiceName, id: u64) -> v1::MemberHeartbeat {
     v1::MemberHeartbeat {
+        signals: true,
         namespace: service.namespace.clone(),
         name: service.name.clone(),
         member: Some(v1::ApplicationMember {
@@ -115,6 +116,16 @@ async fn bad_input_is_rejected_and_changes_nothing() -> Result<()> {
     assert_invalid(
         client.attach_member(heartbeat(&service, 0), TIMEOUT).await,
         "must not be 0",
+    );
+    let without_signals = v1::MemberHeartbeat {
+        signals: false,
+        ..heartbeat(&service, 3)
+    };
+    let refused = client.attach_member(without_signals, TIMEOUT).await;
+    let error = refused.map(drop).expect_err("the member does not know signals");
+    assert!(
+        error.kind == ErrorKind::Refused && error.message.contains("rebuild it"),
+        "{error:?}"
     );
     assert_invalid(client.entity(&service, "note").await, "TYPE/ID");
     assert_invalid(client.delete_entity(&service, "note/").await, "ID must be");
