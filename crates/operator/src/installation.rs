@@ -23,7 +23,6 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use crate::events::Events;
-pub use restarts::disable_rolling_updates;
 
 /// Interval between passes.
 const INTERVAL: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-"""Upgrades the chart of a release under a running Redis. It has one agent, and its user's certificates."""
+"""Upgrades the chart of the previous release under a running Redis."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.integration.kubernetes.installed import (
 from tests.integration.recipes.clients import PASSWORD, Load, Redis
 from tests.integration.recipes.deployment import await_writes, built_in, lost_writes
 
-RELEASE = "a3f745fc"
+RELEASE = "b7dd4a79"
 
 
 class ReleasedChartTest(InstalledTest):
@@ -29,7 +29,7 @@ class ReleasedChartTest(InstalledTest):
         self.cluster, self.sandbox = self.installed.cluster, self.installed.sandbox
 
     def install_release(self):
-        """Installs the released chart with its own binary, and with certificates as its manual describes."""
+        """Installs the released chart with its own binary."""
         released = os.environ.get("HOLDFAST_OLDER")
         if not released:
             skip(
@@ -37,35 +37,15 @@ class ReleasedChartTest(InstalledTest):
                 self.id(),
                 f"set HOLDFAST_OLDER to the binary of {RELEASE}, which make test-upgrade builds",
             )
-        directory, cluster, holdfast = self.sandbox.dir, self.cluster, self.sandbox.output
+        directory, cluster = self.sandbox.dir, self.cluster
         archive = subprocess.check_output(["git", "archive", RELEASE, "deploy/helm"], cwd=CHART.parents[2])
         subprocess.run(["tar", "--extract"], input=archive, cwd=directory, check=True)
         built = image.build(directory / "image", Path(released), name=f"{image.REPOSITORY}:{RELEASE}")
         cluster.import_image("east-1", built)
         shutil.rmtree(directory / "image")
-        holdfast("tls", "init", "--dir=tls")
-        holdfast("tls", "keygen", "keyring")
-        for namespace in ["holdfast", "holdfast-instances"]:
-            cluster.kubectl("create", "namespace", namespace)
-        create = [OWN, "create", "secret", "generic"]
-        cluster.kubectl(*create, "holdfast-keyring", f"--from-file={directory}/keyring")
-        for part, kind, name, *flags in [
-            ("admin", "user", "admin", "--admin"),
-            ("controller", "controller", "controller", f"--host=*.{CONTROLLERS}"),
-            ("webhook", "server", "webhook", "--host=holdfast-webhook.holdfast.svc"),
-            ("agent", "agent", "east"),
-        ]:
-            holdfast("tls", "issue", kind, name, *flags, "--dir=tls")
-            files = {"ca.crt": "ca.crt", "tls.crt": f"{name}.crt", "tls.key": f"{name}.key"}
-            sources = [f"--from-file={key}={directory}/tls/{file}" for key, file in files.items()]
-            cluster.kubectl(*create, f"holdfast-{part}-tls", *sources)
+        settings = f"--set=image.tag={RELEASE}"
+        self.installed.helm("install", "--create-namespace", settings, chart=directory / "deploy/helm/holdfast")
         self.installed.log_in()
-        cluster.kubectl(OWN, "delete", "secret", "holdfast-admin-tls")
-        self.installed.values["controller"]["keyringSecret"] = "holdfast-keyring"
-        # The values of that chart have no such parts.
-        del self.installed.values["operator"], self.installed.values["maintainer"]
-        settings = f"--set=image.tag={RELEASE},webhook.allowUnauthenticated=true"
-        self.installed.helm("install", settings, chart=directory / "deploy/helm/holdfast")
         cluster.wait_chart()
         return Path(released)
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ::operator::installation::{Installation, Maintainer, disable_rolling_updates};
+use ::operator::installation::{Installation, Maintainer};
 use ::operator::{Config, Operator, Progress};
 use env::Env;
 use holdfast_client::v1;
@@ -64,18 +64,6 @@ Examples:
         #[arg(value_name = "JSON")]
         installation: String,
     },
-    /// Prepare the controllers' StatefulSet of an earlier chart for an upgrade; the chart's hook runs this
-    #[command(hide = true)]
-    #[command(after_help = "\
-Examples:
-  holdfast operator disable-rolling-updates holdfast holdfast-controller")]
-    DisableRollingUpdates {
-        /// The release's Kubernetes namespace
-        #[arg(id = "kubernetes-namespace", value_name = "NAMESPACE")]
-        namespace: String,
-        /// The StatefulSet
-        name: String,
-    },
 }
 
 fn progress(view: &v1::ServiceView, wall_ms: u64) -> Progress {
@@ -102,9 +90,6 @@ pub async fn run(args: Args, global: Global) -> Result {
     let env = Env::production();
     let address = args.listen_http.as_deref();
     match args.duty {
-        Duty::DisableRollingUpdates { namespace, name } => disable_rolling_updates(client, &namespace, &name)
-            .await
-            .map_err(|error| Failure::failed(error.message)),
         Duty::Installation { installation } => {
             let installation: Installation = serde_json::from_str(&installation)
                 .map_err(|error| Failure::usage(format!("invalid description of the release: {error}")))?;

@@ -8,10 +8,9 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, ListParams, Preconditions};
 use kube::{Api, Resource, ResourceExt};
-use kubernetes::api::{ApiError, request};
-use serde_json::json;
+use kubernetes::api::request;
 
 use super::{Controllers, Maintainer, Result};
 
@@ -64,24 +63,6 @@ fn next_step(replicas: usize, pods: &[Controller]) -> Step {
         None => waiting(&|pod| pod.ready_for >= Some(MIN_READY), "be ready")
             .unwrap_or(Step::RestartIfHealthy(last)),
     }
-}
-
-/// Makes the StatefulSet of an earlier chart replace only the Pods that are deleted. It restarts none.
-pub async fn disable_rolling_updates(
-    client: kube::Client,
-    namespace: &str,
-    name: &str,
-) -> std::result::Result<(), ApiError> {
-    let sets = Api::<StatefulSet>::namespaced(client, namespace);
-    let patch =
-        Patch::Merge(json!({"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}}));
-    let options = PatchParams::default();
-    request(
-        &format!("change the update strategy of StatefulSet {name}"),
-        || sets.patch(name, &options, &patch),
-    )
-    .await?;
-    Ok(())
 }
 
 impl Maintainer {

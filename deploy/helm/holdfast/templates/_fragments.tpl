@@ -1,13 +1,5 @@
 {{/* Templates that take a list expect the root context, then the name of a part, such as agent. */}}
 
-{{/* Adds the parts that the values of an earlier chart lack after `helm upgrade --reuse-values`. */}}
-{{- define "holdfast.defaults" -}}
-{{- $defaults := dict "operator" (dict "enabled" false) "maintainer" (dict "generateCertificates" true "lifetimeSeconds" 31536000) }}
-{{- range $part, $values := $defaults }}
-{{- if not (hasKey $.Values $part) }}{{ $_ := set $.Values $part $values }}{{ end }}
-{{- end }}
-{{- end }}
-
 {{- define "holdfast.selector" -}}
 app.kubernetes.io/name: holdfast
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}

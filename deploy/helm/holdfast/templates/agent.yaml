@@ -39,7 +39,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "holdfast.metadata" $part | nindent 2 }}
 spec:
-  replicas: {{ dig "replicas" 2 .Values.agent }}
+  replicas: {{ .Values.agent.replicas }}
   selector:
     matchLabels: {{- include "holdfast.selector" $part | nindent 6 }}
   template:

@@ -1,4 +1,3 @@
-{{- include "holdfast.defaults" . }}
 {{- $name := "holdfastservices.holdfast.io" }}
 {{- if and .Values.operator.enabled (include "holdfast.isOwn" (list . (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name))) }}
 apiVersion: apiextensions.k8s.io/v1

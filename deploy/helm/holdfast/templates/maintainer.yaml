@@ -1,4 +1,3 @@
-{{- include "holdfast.defaults" . }}
 {{- $part := list . "maintainer" }}
 {{- $name := .Release.Name }}
 {{- $site := include "holdfast.site" . }}

@@ -1,4 +1,3 @@
-{{- include "holdfast.defaults" . }}
 {{- if .Values.operator.enabled }}
 {{- $part := list . "operator" }}
 {{- $name := printf "%s-operator" .Release.Name }}
