@@ -67,6 +67,8 @@ LISTINGS = {
     "change list": ["reason", "state", "steps_done", "target"],
     "volume list": ["bytes"],
 }
+# The fixtures store each listing under the command that made it. These have another spelling now.
+COMMANDS = {"secret list default": "secret list --namespace default"}
 MEMBER_KEYS = ["id", "host", "component", "shard", "ordinal", "version", "pinned", "completed_hooks"]
 
 
@@ -184,7 +186,7 @@ def common_contents(sandbox, history):
     """Reads what does not depend on which services run."""
     found = stable(fixture.contents(sandbox, history), [])
     for command, ignored in LISTINGS.items():
-        found[command] = stable(sandbox.json(*command.split()), ignored)
+        found[command] = stable(sandbox.json(*COMMANDS.get(command, command).split()), ignored)
     for key, command in [("roles", "auth role list"), ("bindings", "auth bindings")]:
         found[key] = [item for item in sandbox.json(*command.split())[key] if not item["builtin"]]
     return found

@@ -12,7 +12,7 @@ from .v1 import services_pb2 as pb
 
 
 class ApplicationMethods(Transport):
-    """Tasks, commands in instances, and host names. They need cluster version 15."""
+    """Tasks, commands in instances, and host names."""
 
     # Tasks
 

@@ -10,7 +10,7 @@ from .v1 import services_pb2 as pb
 
 
 class SiteMethods(Transport):
-    """Sites, placement, change plans and the guard. They need cluster version 11."""
+    """Sites, placement, change plans and the guard."""
 
     # Sites
 

@@ -136,10 +136,6 @@ class SnapshotMethods(Transport):
         rpc = "Snapshots.RestoreNamespace"
         with closing(self._stream(rpc, request, pb.NamespaceRestore, Retry.NEVER, endless=True)) as updates:
             for progress in updates:
-                # An older controller ignores the fields. Closing the stream aborts its restore.
-                if (to_ms or to_revision) and not progress.restored_to_ms:
-                    message = "the controller does not support to_ms and to_revision; upgrade the controllers"
-                    raise HoldfastError(Kind.UNSUPPORTED, rpc, message)
                 yield progress
                 if dry_run or progress.state == "done":
                     return

@@ -115,9 +115,6 @@ pub mod metadata {
     pub const REQUEST_ID: &str = "holdfast-request-id";
     /// In a request: used as the request ID if [`REQUEST_ID`] is absent.
     pub const REQUEST_ID_FALLBACK: &str = "x-request-id";
-    /// Deprecated name of [`REQUEST_ID_FALLBACK`].
-    #[deprecated(since = "0.1.0", note = "use `REQUEST_ID_FALLBACK`")]
-    pub const REQUEST_ID_ELSEWHERE: &str = REQUEST_ID_FALLBACK;
     /// In a write to a service, a job or an operation: a session as `CLIENT_ID/SEQ`, in decimal. It deduplicates
     /// requests that have no `session` field.
     pub const SESSION: &str = "holdfast-session";

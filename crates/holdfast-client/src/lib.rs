@@ -41,8 +41,7 @@
 //!
 //! Deduplication uses a session, which the client opens on its first write. A retry repeats the session ID
 //! and the sequence number, so the cluster returns the result of the first attempt. A client and its clones
-//! send the writes of their session one at a time; use separate clients for concurrent writes. Writes to
-//! services are deduplicated once all controllers support cluster version 9.
+//! send the writes of their session one at a time; use separate clients for concurrent writes.
 //!
 //! # Errors
 //!
@@ -59,8 +58,8 @@
 //!
 //! A method that names a service, instance, job or operation fails with [`ErrorKind::NotFound`] if it does
 //! not exist. A change to the desired state of a service or its instances fails with [`ErrorKind::Refused`]
-//! while the service is being deleted, or if the guard denies it. The methods for sites, change plans and the
-//! guard need cluster version 11. A method that uses the snapshot repository fails with
+//! while the service is being deleted, or if the guard denies it. A method that uses the snapshot
+//! repository fails with
 //! [`ErrorKind::Refused`] if none is configured or it is full, and with [`ErrorKind::Denied`] if it rejects
 //! the credentials.
 //!
@@ -75,7 +74,6 @@
 
 mod call;
 mod credentials;
-mod deprecated;
 mod endpoint_file;
 mod error;
 mod host;
@@ -101,8 +99,6 @@ pub use call::snapshots::{
 };
 pub use call::stateful::EndpointFilter;
 pub use credentials::Credentials;
-#[allow(deprecated)]
-pub use deprecated::{Answers, unless_missing};
 pub use endpoint_file::read_endpoints;
 pub use error::{Denial, Error, ErrorKind, GUARD_DENIAL, chain, ignore_not_found};
 pub use holdfast_api::Backoff;

@@ -263,8 +263,7 @@ impl MapStream {
         }
     }
 
-    /// Requests only the nodes, and only when they change, which costs the same however many services there are. An
-    /// older controller still sends every map in full.
+    /// Requests only the nodes, and only when they change, which costs the same however many services there are.
     #[must_use]
     pub fn nodes_only(self) -> MapStream {
         MapStream {

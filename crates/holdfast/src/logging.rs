@@ -8,14 +8,6 @@ use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// The log targets of released builds whose code has moved, each with its current name.
-const RENAMED_TARGETS: [(&str, &str); 4] = [
-    ("server::request", "node::request"),
-    ("snapshot", "repository"),
-    ("entities", "entity_service"),
-    ("housekeeping", "cluster::housekeeping"),
-];
-
 /// Installs the global log subscriber, and logs which environment variables are ignored.
 pub fn start(config: &LogConfig) -> Result {
     let filter = filter(&config.level).map_err(|error| Failure::usage(format!("log.level: {error}")))?;
@@ -84,28 +76,8 @@ fn directives(level: &str) -> String {
             format!("{level},openraft=error,object_store=warn,{repeated}")
         }
         "debug" => "debug,openraft=info,h2=info,hyper=info,tower=info".to_owned(),
-        other => other.split(',').map(expand_target).collect::<Vec<_>>().join(","),
+        other => other.to_owned(),
     }
-}
-
-/// Applies a directive for the target `server` to the crates that make up the controller, and one for a renamed target
-/// to its current name. Returns other directives unchanged.
-fn expand_target(directive: &str) -> String {
-    let trimmed = directive.trim();
-    let (target, rest) = trimmed.split_at(trimmed.find(['=', '[']).unwrap_or(trimmed.len()));
-    if target == "server" {
-        let targets = server::LOG_TARGETS.into_iter().chain(["server"]);
-        let directives: Vec<String> = targets.map(|target| format!("{target}{rest}")).collect();
-        return directives.join(",");
-    }
-    for (released, current) in RENAMED_TARGETS {
-        if let Some(module) = target.strip_prefix(released)
-            && (module.is_empty() || module.starts_with("::"))
-        {
-            return format!("{current}{module}{rest}");
-        }
-    }
-    directive.to_owned()
 }
 
 /// Logs a panic and aborts. A panic means a broken invariant, and peers handle a dead node better than one
@@ -142,32 +114,6 @@ mod tests {
         for invalid in ["inof", "info,raft", "raft=loud", "a=b=c"] {
             assert!(filter(invalid).is_err(), "{invalid:?}");
         }
-    }
-
-    #[test]
-    fn server_directives_select_the_controller_crates() {
-        let expanded = directives("warn,server=debug,server::request=trace,serverless=info");
-        let expanded: Vec<&str> = expanded.split(',').collect();
-        for target in server::LOG_TARGETS {
-            assert!(
-                expanded.contains(&format!("{target}=debug").as_str()),
-                "{expanded:?}"
-            );
-        }
-        for directive in ["warn", "server=debug", "node::request=trace", "serverless=info"] {
-            assert!(expanded.contains(&directive), "{expanded:?}");
-        }
-        assert!(filter("server=debug,server::request=trace").is_ok());
-    }
-
-    #[test]
-    fn released_targets_select_the_code_that_has_moved() {
-        assert_eq!(
-            directives(
-                "snapshot=debug,snapshot::fetch[a]=off,entities=info,housekeeping=trace,snapshots=info"
-            ),
-            "repository=debug,repository::fetch[a]=off,entity_service=info,cluster::housekeeping=trace,snapshots=info"
-        );
     }
 
     #[test]

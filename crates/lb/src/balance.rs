@@ -33,7 +33,7 @@ impl Candidate {
     }
 }
 
-/// Returns an endpoint's weight. Controllers that predate weights send 0, which means full weight.
+/// Returns an endpoint's weight. An endpoint without one has full weight.
 pub fn weight(endpoint: &v1::Endpoint) -> u32 {
     match endpoint.weight {
         0 => FULL_WEIGHT,

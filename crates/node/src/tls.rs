@@ -114,7 +114,7 @@ impl NodeTls {
         if mode < TlsMode::Require && !is_loopback(host_of(address)) {
             tracing::warn!(
                 address,
-                "the {name} port accepts plaintext from other hosts; configure [tls] as docs/security.md describes"
+                "the {name} port accepts plaintext from other hosts; configure [tls] as docs/operating/security.md describes"
             );
         }
         let Some(files) = self.files.as_ref().filter(|_| mode > TlsMode::Off) else {

@@ -18,7 +18,6 @@ use kubernetes::api::{ApiError, CONFLICT, NOT_FOUND, except, request};
 use serde_json::json;
 use service_machine::guard::action;
 use tokio::time::Instant;
-use types::epoch::MANAGED_SERVICES_SINCE;
 
 use crate::Operator;
 use crate::resource::{self, FINALIZER, Resource, manages};
@@ -235,14 +234,6 @@ impl Pass<'_> {
     }
 
     async fn apply(&self, service: Option<&v1::Service>, memory: &mut Memory) -> Result<(), State> {
-        // An older controller would apply the specification and drop the marker.
-        if self.tenant.client.status().await.map_err(failed)?.cluster_version < MANAGED_SERVICES_SINCE.0 {
-            let text = format!(
-                "waiting for the controllers' upgrade to cluster version {}",
-                MANAGED_SERVICES_SINCE.0
-            );
-            return Err(State::Reconciling("AwaitingUpgrade", text));
-        }
         let stored = service.and_then(|service| service.managed_by.as_ref());
         let spec = self.resource.definition(&self.tenant.namespace);
         let spec = spec.map_err(|error| State::Stalled("Invalid", error))?;

@@ -13,18 +13,6 @@ use node::{Core, Host, Registry, StartError};
 
 pub use config::Config;
 
-/// The crates whose log targets a `server=LEVEL` directive selects.
-pub const LOG_TARGETS: [&str; 8] = [
-    "node",
-    "auth",
-    "watch",
-    "etcd",
-    "cluster",
-    "orchestrator",
-    "entity_service",
-    "backup",
-];
-
 /// Registers every feature. Returns the snapshotter, if the node has a repository.
 fn register(
     registry: &mut Registry<'_>,

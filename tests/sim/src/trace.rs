@@ -101,13 +101,29 @@ struct Events {
     level: Level,
 }
 
+/// The crates whose events are traced.
+const LOG_TARGETS: [&str; 14] = [
+    "raft",
+    "storage",
+    "sim",
+    "snapshot",
+    "machine",
+    "openraft",
+    "node",
+    "auth",
+    "watch",
+    "etcd",
+    "cluster",
+    "orchestrator",
+    "entity_service",
+    "backup",
+];
+
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Events {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
         let target = metadata.target();
-        let libraries = ["raft", "storage", "sim", "snapshot", "machine", "openraft"];
-        let mut ours = libraries.iter().chain(&server::LOG_TARGETS);
         metadata.is_span() && target.starts_with("turmoil")
-            || *metadata.level() <= self.level && ours.any(|name| target.starts_with(name))
+            || *metadata.level() <= self.level && LOG_TARGETS.iter().any(|name| target.starts_with(name))
     }
 
     fn on_new_span(

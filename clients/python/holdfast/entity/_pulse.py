@@ -16,7 +16,7 @@ def pulse(patience: float) -> Iterator[int]:
     """Yields a pipe that gets a byte at each interval, unless the event loop is stuck for `patience`."""
     loop, stopped, answered = asyncio.get_running_loop(), threading.Event(), threading.Event()
     reader, writer = os.pipe()
-    # An older bridge does not read it.
+    # A bridge that has stopped reading must not block the thread.
     os.set_blocking(writer, False)
 
     def run() -> None:

@@ -1,20 +1,13 @@
-//! How to read change plans and the reasons of services, whichever version the controller has.
+//! How to read change plans and the reasons of services.
 //!
-//! A controller reports kinds, states and reasons as enums, and as the strings that older clients read. Older
-//! controllers send only the strings, and no controller classifies a reason below cluster version 14. The methods here
-//! prefer the enum and otherwise decode the string, so that no other client code has to look at a text.
+//! A controller reports kinds, states and reasons as enums, and their names in the string fields beside them. The methods
+//! here read the enums, so that no client code has to look at a text.
 
 use super::{
     ChangeKind, ChangePlan, ChangeState, ChangeStep, Instance, ReasonKind, ServiceView, StepAction,
     StepState, StopReason,
 };
 
-/// Part of a reason of the kind [`ReasonKind::Permit`], below cluster version 14.
-const PERMIT_TEXT: &str = "waiting for a permit";
-/// The end of the reason of a wave that needs an approval, below cluster version 14.
-const APPROVAL_TEXT: &str = "waiting for an approval";
-/// The reason of a canary that is ready, below cluster version 14. Its plan is blocked unless a timer promotes it.
-const PROMOTION_TEXT: &str = "the canary is waiting for its promotion";
 /// The text of an instance that an operator has put offline.
 const OFFLINE_TEXT: &str = "put offline";
 
@@ -37,13 +30,6 @@ macro_rules! names {
                     _ => $kind::Unspecified,
                 }
             }
-
-            fn or_named(self, name: &str) -> $kind {
-                match self {
-                    $kind::Unspecified => $kind::from_name(name),
-                    known => known,
-                }
-            }
         }
     };
 }
@@ -60,12 +46,12 @@ names!(StepState: Waiting "waiting", Running "running", Done "done");
 impl ChangePlan {
     /// What it changes.
     pub fn kind(&self) -> ChangeKind {
-        self.change_kind().or_named(&self.kind)
+        self.change_kind()
     }
 
     /// Whether it is open, or else how it ended.
     pub fn state(&self) -> ChangeState {
-        self.change_state().or_named(&self.state)
+        self.change_state()
     }
 
     /// Whether it has begun and has not ended.
@@ -78,48 +64,24 @@ impl ChangePlan {
 
     /// What an open plan is waiting for. `Unspecified` if it is making progress, or the cause is not known.
     pub fn waits_for(&self) -> ReasonKind {
-        match self.reason_kind() {
-            _ if !self.is_open() => ReasonKind::Unspecified,
-            _ if self.state() == ChangeState::Paused => ReasonKind::ChangePaused,
-            ReasonKind::Unspecified if self.needs_promotion() => ReasonKind::Approval,
-            ReasonKind::Unspecified => decode_reason(&self.reason),
-            kind => kind,
-        }
+        self.reason_kind()
     }
 
     /// The command that lets a waiting plan continue, or that explains why it cannot.
     pub fn next_command(&self) -> Option<String> {
-        if !self.remedy.is_empty() {
-            return Some(self.remedy.clone());
-        }
-        let service = service_argument(&self.namespace, &self.service);
-        let id = self.id;
-        match self.waits_for() {
-            ReasonKind::ChangePaused => Some(format!("holdfast change resume {service} {id}")),
-            ReasonKind::Approval if self.needs_promotion() => Some(promote(&service)),
-            ReasonKind::Approval => Some(format!("holdfast change approve {service} {id}")),
-            ReasonKind::Permit => Some(format!("holdfast guard status {service}")),
-            _ => None,
-        }
-    }
-
-    /// Whether a canary blocks it in a cluster in which `Changes.Approve` does not promote canaries yet.
-    fn needs_promotion(&self) -> bool {
-        self.reason_kind() == ReasonKind::Unspecified
-            && self.state() == ChangeState::Blocked
-            && self.reason == PROMOTION_TEXT
+        (!self.remedy.is_empty()).then(|| self.remedy.clone())
     }
 }
 
 impl ChangeStep {
     /// What it does.
     pub fn action(&self) -> StepAction {
-        self.step_action().or_named(&self.action)
+        self.step_action()
     }
 
     /// How far it has got.
     pub fn state(&self) -> StepState {
-        self.step_state().or_named(&self.state)
+        self.step_state()
     }
 
     /// Whether it only lets later steps wait, and does nothing to an instance.
@@ -141,23 +103,17 @@ impl ServiceView {
         };
         match status.reason_kind() {
             ReasonKind::Unspecified if self.has_waiting_canary() => ReasonKind::Approval,
-            ReasonKind::Unspecified => decode_reason(&status.reason),
             kind => kind,
         }
     }
 
     /// The command that helps with [`ServiceView::waits_for`].
     pub fn next_command(&self) -> Option<String> {
-        if !self.remedy.is_empty() {
-            return Some(self.remedy.clone());
+        if self.remedy.is_empty() {
+            // The planner gives its reason one pass after the canary has become ready.
+            return self.has_waiting_canary().then(|| self.approval_command());
         }
-        let service = service_argument(&self.namespace, &self.name);
-        match self.waits_for() {
-            ReasonKind::Approval if self.has_waiting_canary() => Some(promote(&service)),
-            ReasonKind::Approval => Some(format!("holdfast change approve {service}")),
-            ReasonKind::Permit => Some(format!("holdfast guard status {service}")),
-            _ => None,
-        }
+        Some(self.remedy.clone())
     }
 
     /// Whether the canary of the desired version is ready, and continues only after an approval.
@@ -176,9 +132,10 @@ impl ServiceView {
 
     /// The command that lets a waiting canary continue.
     pub fn approval_command(&self) -> String {
-        let command = self.next_command();
-        let command = command.filter(|_| self.waits_for() == ReasonKind::Approval);
-        command.unwrap_or_else(|| promote(&service_argument(&self.namespace, &self.name)))
+        match self.namespace.as_str() {
+            "" | "default" => format!("holdfast change approve {}", self.name),
+            namespace => format!("holdfast change approve {namespace}/{}", self.name),
+        }
     }
 }
 
@@ -202,29 +159,5 @@ impl ReasonKind {
                 | ReasonKind::NoInstances
                 | ReasonKind::ServicePaused
         )
-    }
-}
-
-/// Classifies a reason that was written below cluster version 14.
-fn decode_reason(reason: &str) -> ReasonKind {
-    if reason.contains(PERMIT_TEXT) {
-        ReasonKind::Permit
-    } else if reason.ends_with(APPROVAL_TEXT) {
-        ReasonKind::Approval
-    } else {
-        ReasonKind::Unspecified
-    }
-}
-
-/// The command that promotes a canary at every cluster version.
-fn promote(service: &str) -> String {
-    format!("holdfast service promote {service}")
-}
-
-/// A service as the command line names it.
-fn service_argument(namespace: &str, name: &str) -> String {
-    match namespace {
-        "" | "default" => name.to_owned(),
-        _ => format!("{namespace}/{name}"),
     }
 }

@@ -10,10 +10,6 @@ type Stub = DiagnosticsClient<PinnedChannel>;
 impl Client {
     /// Returns the serving node's version, configuration without secrets, metrics and readiness. Select the node
     /// with [`Client::for_endpoint`]. Works without a quorum. Read-only.
-    ///
-    /// # Errors
-    ///
-    /// `Unsupported` if the node predates this call.
     pub async fn describe_node(&self) -> Result<v1::NodeDiagnostics, Error> {
         let message = v1::DescribeNodeRequest {};
         read!(self, "Diagnostics.DescribeNode", describe_node, message)

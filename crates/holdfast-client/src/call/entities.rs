@@ -1,4 +1,4 @@
-//! The methods for `holdfast.v1.Entities`. They need cluster version 12, unless they name a later one.
+//! The methods for `holdfast.v1.Entities`.
 
 use crate::error::Error;
 use crate::pinning::PinnedChannel;
@@ -123,7 +123,6 @@ impl Client {
     }
 
     /// Like [`Client::retry_parked`], but continues an invocation even if the entity's state has changed since it began.
-    /// Needs cluster version 14.
     pub async fn force_retry_parked(
         &self,
         service: &ServiceName,
@@ -137,7 +136,7 @@ impl Client {
         read!(self, "Entities.RetryParked", retry_parked, request).map(drop)
     }
 
-    /// Returns the progress or the result of a call or a one-way message. Read-only. Needs cluster version 14.
+    /// Returns the progress or the result of a call or a one-way message. Read-only.
     ///
     /// # Errors
     ///
@@ -156,7 +155,7 @@ impl Client {
         )
     }
 
-    /// Removes a pending one-way message, or asks an invocation to end. A retry changes nothing more. Needs cluster version 14.
+    /// Removes a pending one-way message, or asks an invocation to end. A retry changes nothing more.
     ///
     /// # Errors
     ///
@@ -176,7 +175,6 @@ impl Client {
     }
 
     /// Removes pending messages, or ends an invocation. A retry for all messages also removes those that have arrived since.
-    /// Needs cluster version 14.
     pub async fn cancel_entity_messages(
         &self,
         request: v1::CancelMessagesRequest,

@@ -111,8 +111,7 @@ impl Client {
             .await
     }
 
-    /// Returns a page of the journals that new code must be able to replay, or records the verdict. Idempotent. Needs cluster
-    /// version 15.
+    /// Returns a page of the journals that new code must be able to replay, or records the verdict. Idempotent.
     pub async fn check_replay(
         &self,
         request: v1::CheckReplayRequest,

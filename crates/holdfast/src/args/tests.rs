@@ -309,18 +309,6 @@ fn global_options_come_last_under_their_own_heading() {
     }
 }
 
-#[test]
-fn deprecated_flag_is_a_hidden_alias() {
-    let parse = |flag| {
-        format!(
-            "{:?}",
-            Args::try_parse_from(["holdfast", "snapshot", "limits", flag, "8"]).expect(flag)
-        )
-    };
-    assert_eq!(parse("--at-once"), parse("--concurrency"));
-    assert!(!render("holdfast snapshot limits --help").contains("--at-once"));
-}
-
 /// Collects the examples of a command and of its subcommands.
 fn examples(command: &clap::Command, path: &str, found: &mut Vec<String>) {
     let text = command
@@ -363,12 +351,6 @@ fn every_remedy_is_a_command() {
             }
         }
     }
-}
-
-#[test]
-fn promote_is_a_hidden_alias() {
-    assert!(Args::try_parse_from(["holdfast", "service", "promote", "web", "--wait"]).is_ok());
-    assert!(!render("holdfast service --help").contains("promote"));
 }
 
 #[test]

@@ -85,9 +85,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   holdfast change approve cache
-  holdfast change approve cache 3
-
-`holdfast service promote` is a deprecated alias. Below cluster version 14, a canary needs that command.")]
+  holdfast change approve cache 3")]
     Approve(Target),
     /// End a plan; an update or a resize returns to the previous desired state
     #[command(after_help = "\

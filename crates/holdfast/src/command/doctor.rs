@@ -110,7 +110,7 @@ async fn contact(host: &Host, endpoint: &str) -> Result<v1::ClusterContact> {
     };
     let client = renewal::anonymous_client(endpoint, Some(&identity.ca()), REQUEST_TIMEOUT)?;
     let cluster = client.renew_certificate(request).await?.cluster;
-    cluster.ok_or_else(|| Failure::failed("it has an older version"))
+    cluster.ok_or_else(|| Failure::failed("its response does not describe the cluster"))
 }
 
 /// Compares the host with each controller, and connects to their ports.

@@ -200,7 +200,7 @@ async fn describe(session: &Session, target: &Target) -> Result {
         .into_iter()
         .filter(|event| event.instance == instance.id)
         .collect();
-    // An older controller cannot measure.
+    // The description is useful without the measurements.
     let measured = session.call(session.cluster.usage(&target.service)).await.ok();
     let usage = measured.and_then(|mut measured| measured.instances.remove(&instance.id));
     let shown = Description {

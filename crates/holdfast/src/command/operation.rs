@@ -45,7 +45,7 @@ Examples:
   holdfast operation cancel db 9
   holdfast operation show db 9               shows when the cancellation is complete
 
-Cancelling the operation of an update is a deprecated alias of `holdfast change abort`.")]
+Cancelling the operation of an update does the same as `holdfast change abort`.")]
     Cancel(Target),
 }
 

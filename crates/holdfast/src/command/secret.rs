@@ -66,9 +66,6 @@ Examples:
         /// The namespace [default: default]
         #[arg(short, long)]
         namespace: Option<String>,
-        /// The same as --namespace
-        #[arg(hide = true, conflicts_with = "namespace")]
-        positional: Option<String>,
     },
     /// Permanently delete all versions of a secret that no service uses
     #[command(after_help = "\
@@ -115,10 +112,7 @@ struct Deleted<'a> {
 pub async fn run(session: Session, args: Args) -> Result {
     let cluster = &session.cluster;
     let output = &session.output;
-    match args.command.unwrap_or(Command::List {
-        namespace: None,
-        positional: None,
-    }) {
+    match args.command.unwrap_or(Command::List { namespace: None }) {
         Command::Set { secret, value, .. } if !value.is_empty() || secret.contains('=') => {
             Err(Failure::usage("the value of a secret cannot be an argument")
                 .with_hint("pass it on standard input or with --file"))
@@ -154,11 +148,7 @@ pub async fn run(session: Session, args: Args) -> Result {
                 format!("secret {secret} is at version {}", stored.version),
             )
         }
-        Command::List {
-            namespace,
-            positional,
-        } => {
-            let namespace = namespace.or(positional);
+        Command::List { namespace } => {
             let secrets = session.call(cluster.secrets(namespace.as_deref().unwrap_or_default()));
             let list = List {
                 secrets: secrets.await?,

@@ -166,16 +166,6 @@ Examples:
     Resume(Target),
     /// Override the number of instances, or resize a component
     Scale(scale::Scale),
-    /// Deprecated alias of `holdfast change approve`
-    #[command(
-        hide = true,
-        after_help = "\
-Examples:
-  holdfast change approve web
-
-Below cluster version 14, only this command lets a canary continue."
-    )]
-    Promote(Target),
     /// Make a replica the primary of its group, and wait for the outcome
     Switchover(groups::Switchover),
     /// Suspend or resume failovers, while the database keeps running
@@ -271,7 +261,6 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Scale(args) => return scale::run(session, args).await,
         Service::Pause(target) => (target, Action::Pause),
         Service::Resume(target) => (target, Action::Resume),
-        Service::Promote(target) => (target, Action::Promote),
         Service::Rollback { target, to, .. } => (target, Action::Rollback(to)),
         Service::Restart { target, .. } => (target, Action::Restart),
         Service::Delete {

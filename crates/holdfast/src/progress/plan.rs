@@ -22,7 +22,7 @@ pub struct Poller<'a> {
     cluster: &'a Client,
     service: Option<&'a ServiceName>,
     ticks: Interval,
-    /// False once the controller has turned out to be too old, or the caller to lack the permission.
+    /// False once the caller has turned out to lack the permission.
     is_available: bool,
 }
 
@@ -44,10 +44,7 @@ impl<'a> Poller<'a> {
             return Vec::new();
         }
         self.cluster.changes(self.service).await.unwrap_or_else(|error| {
-            self.is_available = !matches!(
-                error.kind,
-                ErrorKind::Denied | ErrorKind::Unsupported | ErrorKind::Refused
-            );
+            self.is_available = !matches!(error.kind, ErrorKind::Denied | ErrorKind::Refused);
             Vec::new()
         })
     }
@@ -141,59 +138,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enums_take_precedence_over_texts() {
-        let plan = v1::ChangePlan {
-            service: "db".to_owned(),
-            id: 3,
-            state: "blocked".to_owned(),
-            reason: "site `waiting for a permit` is cut off".to_owned(),
-            reason_kind: v1::ReasonKind::SiteCutOff.into(),
-            remedy: "holdfast site list".to_owned(),
-            ..Default::default()
-        };
-        assert_eq!(plan.waits_for(), v1::ReasonKind::SiteCutOff);
-        let text = obstacle(&plan).expect("blocked");
-        assert!(text.ends_with("; for details: holdfast site list"), "{text}");
-    }
-
-    #[test]
-    fn obstacles_name_the_next_step_from_the_texts_of_released_controllers() {
-        for (state, reason, expected) in [
-            ("running", "", None),
-            ("done", "all steps are done", None),
+    fn obstacles_name_the_next_step() {
+        use v1::ChangeState::{Blocked, Done, Running};
+        use v1::ReasonKind::{Approval, SiteCutOff, Unspecified};
+        for (state, kind, reason, remedy, expected) in [
+            (Running, Unspecified, "", "", None),
+            (Done, Unspecified, "all steps are done", "", None),
             (
-                "blocked",
-                "the canary is waiting for its promotion",
+                Blocked,
+                Approval,
+                "wave 2 is waiting",
+                "holdfast change approve db 3",
                 Some(
-                    "plan 3 of db is blocked: the canary is waiting for its promotion; \
-                     continue with: holdfast service promote db",
+                    "plan 3 of db is blocked: wave 2 is waiting; continue with: holdfast change approve db 3",
                 ),
             ),
             (
-                "paused",
-                "paused by user:ann",
-                Some("plan 3 of db is paused by user:ann; continue with: holdfast change resume db 3"),
-            ),
-            (
-                "blocked",
-                "wave 2 is waiting for an approval",
-                Some(
-                    "plan 3 of db is blocked: wave 2 is waiting for an approval; continue with: holdfast change approve db 3",
-                ),
-            ),
-            (
-                "blocked",
-                "waiting for a permit; no\napproval",
-                Some(
-                    "plan 3 of db is blocked: waiting for a permit; no approval; for details: holdfast guard status db",
-                ),
+                Blocked,
+                SiteCutOff,
+                "a site\nis cut off",
+                "holdfast site list",
+                Some("plan 3 of db is blocked: a site is cut off; for details: holdfast site list"),
             ),
         ] {
             let plan = v1::ChangePlan {
                 service: "db".to_owned(),
                 id: 3,
-                state: state.to_owned(),
+                state: state.name().to_owned(),
+                change_state: state.into(),
                 reason: reason.to_owned(),
+                reason_kind: kind.into(),
+                remedy: remedy.to_owned(),
                 ..Default::default()
             };
             assert_eq!(obstacle(&plan).as_deref(), expected);

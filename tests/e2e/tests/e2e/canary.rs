@@ -71,7 +71,7 @@ async fn canary_gets_its_share_until_it_is_promoted() -> Result<()> {
     let fields = "instances = 2\nupdate.canary.traffic = '10%'\n";
     let fixture = Fixture::start(fields).await?;
     let cli = &fixture.cli;
-    cli.check("service promote hello", 1, &[])?;
+    cli.check("change approve hello", 1, &[])?;
     cli.write(
         "hello.toml",
         &format!("{SERVICE}{fields}environment.GREETING = 'new'"),
@@ -92,11 +92,7 @@ async fn canary_gets_its_share_until_it_is_promoted() -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    cli.check(
-        "service promote hello --wait",
-        0,
-        &["is running with 2 instances"],
-    )?;
+    cli.check("change approve hello", 0, &["approved"])?;
     until("the new version has all traffic", TIMEOUT, || async {
         Ok((fixture.new_share()? == 100).then_some(()))
     })

@@ -76,7 +76,6 @@ impl Control {
 /// What is waiting for an approval: waves, or else a canary, which need not have a step of its own.
 fn awaiting_approval(plan: &v1::ChangePlan) -> impl Iterator<Item = &str> {
     let waves = plan.steps.iter().filter(|step| step.awaits_approval());
-    // Below cluster version 14, `Changes.Approve` does not promote a canary, and the plan has no kind of reason.
     let is_canary = plan.reason_kind() == v1::ReasonKind::Approval && waves.clone().next().is_none();
     let waves = waves.map(|step| step.target.as_str());
     waves.chain(is_canary.then_some("the instances after the canary"))
@@ -141,13 +140,13 @@ mod tests {
 
     fn plan(state: &str, approvals: &[&str]) -> v1::ChangePlan {
         let steps = approvals.iter().zip(1..).map(|(&state, wave)| v1::ChangeStep {
-            action: "approval".to_owned(),
+            step_action: v1::StepAction::Approval.into(),
             target: format!("wave {wave}"),
-            state: state.to_owned(),
+            step_state: v1::StepState::from_name(state).into(),
             ..Default::default()
         });
         v1::ChangePlan {
-            state: state.to_owned(),
+            change_state: v1::ChangeState::from_name(state).into(),
             steps: steps.collect(),
             ..Default::default()
         }

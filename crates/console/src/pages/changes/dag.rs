@@ -331,11 +331,13 @@ mod tests {
             steps.push(ChangeStep {
                 id,
                 action: action.to_owned(),
+                step_action: StepAction::from_name(action).into(),
                 component: "db".to_owned(),
                 shard,
                 wave,
                 after,
                 state: "waiting".to_owned(),
+                step_state: StepState::Waiting.into(),
                 ..Default::default()
             });
             id
@@ -391,7 +393,7 @@ mod tests {
     fn a_large_wave_shows_the_shards_in_progress() {
         let mut steps = update(2000);
         let running = steps.iter().position(|step| step.shard == 1500).expect("a step");
-        steps[running].state = "running".to_owned();
+        steps[running].set_step_state(StepState::Running);
         let layout = first_pages(&steps);
         assert_eq!(layout.nodes.len(), 6 * (1 + PAGE_SHARDS) + 2);
         assert!(layout.nodes.contains_key(&steps[running].id));

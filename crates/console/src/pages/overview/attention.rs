@@ -1,5 +1,5 @@
 //! The rules for what needs an operator's attention, and the next step for each case. The steps are those of the
-//! runbooks in `docs/operations.md`.
+//! runbooks in `docs/operating/runbooks.md`.
 
 use std::cmp::Reverse;
 

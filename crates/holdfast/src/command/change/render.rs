@@ -171,16 +171,20 @@ mod tests {
         let step = |id, action: &str, target: &str, after: &[u32]| v1::ChangeStep {
             id,
             action: action.to_owned(),
+            step_action: v1::StepAction::from_name(action).into(),
             target: target.to_owned(),
             wave: 1,
             after: after.to_vec(),
             state: "waiting".to_owned(),
+            step_state: v1::StepState::Waiting.into(),
             ..Default::default()
         };
         v1::ChangePlan {
             service: "db".to_owned(),
             kind: "restart".to_owned(),
+            change_kind: v1::ChangeKind::Restart.into(),
             state: "preview".to_owned(),
+            change_state: v1::ChangeState::Preview.into(),
             steps: vec![
                 step(1, "restart", "db-0-1", &[]),
                 step(2, "approval", "a\"]\n<b>#1;", &[1]),

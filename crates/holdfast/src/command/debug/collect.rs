@@ -8,7 +8,7 @@ use crate::command::namespaces;
 use crate::failure::Result;
 use crate::output::json;
 use futures::future::join_all;
-use holdfast_client::{Client, Error, ErrorKind, v1};
+use holdfast_client::{Client, Error, v1};
 use serde::Serialize;
 use serde_json::Value;
 use server::config::redact_url;
@@ -132,11 +132,7 @@ impl Bundle {
     }
 
     fn add_error(&mut self, path: &str, error: &Error) {
-        if error.kind == ErrorKind::Unsupported {
-            self.add_missing(path, &format!("the node is too old for this request: {error}"))
-        } else {
-            self.add_missing(path, &error.to_string())
-        }
+        self.add_missing(path, &error.to_string());
     }
 
     fn add_missing(&mut self, path: &str, reason: &str) {
@@ -192,7 +188,7 @@ impl Bundle {
     }
 }
 
-/// Errors and problems quote the repository's URL, which older nodes do not redact.
+/// Errors and problems can quote the repository's URL, and those that are stored may still have its credentials.
 fn redact_urls(text: &str) -> String {
     text.split(' ').map(redact_url).collect::<Vec<_>>().join(" ")
 }
@@ -211,13 +207,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_node_contributes_its_status() {
-        let mut error = Client::new([""; 0], Default::default())
+    fn a_node_without_diagnostics_contributes_its_status() {
+        let error = Client::new([""; 0], Default::default())
             .err()
             .expect("no endpoints");
-        error.kind = ErrorKind::Unsupported;
+        let reason = error.to_string();
         let responses = NodeResponses {
-            address: "old:2379".to_owned(),
+            address: "node:2379".to_owned(),
             status: Ok(v1::StatusResponse {
                 node_id: 7,
                 ..Default::default()
@@ -227,7 +223,7 @@ mod tests {
         let mut bundle = Bundle::default();
         bundle.add_nodes(None, &[responses]);
         assert_eq!(bundle.files.keys().collect::<Vec<_>>(), ["nodes/7/status.json"]);
-        assert!(bundle.missing[0].reason.starts_with("the node is too old"));
+        assert_eq!(bundle.missing[0].reason, reason);
     }
 
     #[test]

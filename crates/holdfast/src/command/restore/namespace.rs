@@ -66,18 +66,10 @@ async fn follow(
     request: v1::RestoreNamespaceRequest,
     view: &View,
 ) -> Result<v1::NamespaceRestore> {
-    let needs_log = request.to_ms != 0 || request.to_revision != 0;
     let started = session.call(session.cluster.restore_namespace(request)).await;
     let mut stream = started?;
     let mut last = v1::NamespaceRestore::default();
     while let Some(status) = stream.next().await.map_err(stream_failure)? {
-        // An older controller ignores the fields. Dropping the stream aborts its restore.
-        if needs_log && status.restored_to_ms == 0 {
-            return Err(
-                Failure::failed("the controller does not support --to and --to-revision")
-                    .with_hint("upgrade the controllers"),
-            );
-        }
         // Without a terminal, print only state changes: there can be thousands of steps.
         if matches!(view, View::Bar(_)) || status.state != last.state {
             view.step(&progress(&status));

@@ -120,7 +120,6 @@ pub enum Action {
         take_over: bool,
     },
     Scale(Instances),
-    Promote,
     /// The target version, or `None` for the last good version.
     Rollback(Option<u64>),
     Restart,
@@ -152,7 +151,6 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
             Action::Delete { .. } => cluster.set_service_state(service, v1::Desired::Deleted).await,
             Action::Scale(Instances(instances)) => cluster.scale_service(service, instances).await,
             Action::Rollback(version) => cluster.rollback_service(service, version).await,
-            Action::Promote => cluster.promote_service(service).await,
             Action::Restart => cluster.restart_service(service).await,
         }
     });
@@ -188,7 +186,6 @@ impl Action {
             Action::Pause => ("paused", "is stopping; its instances and data are kept"),
             Action::Resume => ("resumed", "is starting"),
             Action::Delete { .. } => ("deleted", "is being deleted, and its volumes are being erased"),
-            Action::Promote => ("promoted", "is updating its remaining instances"),
             Action::Restart => ("restarted", "is restarting all instances"),
             Action::Scale(Instances(None)) => ("scaled", "scales according to its specification again"),
             Action::Scale(Instances(Some(number))) => {

@@ -98,13 +98,7 @@ async fn may_read(session: &Session, resource: &str) -> Result<v1::CanIResponse>
         namespace: "*".to_owned(),
         name: String::new(),
     };
-    match session.call(session.cluster.can_i(request)).await {
-        Err(error) if error.kind == ErrorKind::Unsupported => Ok(v1::CanIResponse {
-            allowed: true,
-            ..Default::default()
-        }),
-        response => Ok(response?),
-    }
+    Ok(session.call(session.cluster.can_i(request)).await?)
 }
 
 /// The services of one namespace, or of all in which the caller may list them. An unavailable one is among them too, with only
@@ -184,7 +178,7 @@ pub async fn describe(session: &Session, service: &ServiceName) -> Result {
     let view = find(session, service).await?;
     let sites = ServiceSites::fetch(session, &view).await;
     let application = shards::application_of(session, &view).await;
-    // An older controller has no plans, and the caller may not be allowed to list them.
+    // The caller may not be allowed to list the plans.
     let plans = session.call(session.cluster.changes(Some(service))).await;
     let plans = plans.unwrap_or_default();
     let description = Description {

@@ -88,7 +88,6 @@ impl Invitation {
                 (ErrorKind::Refused | ErrorKind::Invalid, _) => format!(
                     "set --name; if this host replaces a lost {name}, use a token from `holdfast setup --invite --name {name}`"
                 ),
-                (ErrorKind::Unsupported, _) => "that controller has an older version; install the same on all hosts".to_owned(),
                 _ => format!("check that a controller runs at {}, and that no firewall blocks it", self.controller),
             };
             Failure::from(error).with_hint(hint)

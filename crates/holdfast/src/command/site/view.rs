@@ -1,7 +1,7 @@
 //! What the views of a service add if it uses sites: where each instance is, and how old each site's status is.
 //!
-//! The status comes from `Sites.List`, which an older controller lacks and a caller may not be allowed to use. The
-//! views then show what the instances themselves record.
+//! The status comes from `Sites.List`, which a caller may not be allowed to use. The views then show
+//! what the instances themselves record.
 
 use crate::command::Session;
 use crate::command::service::display::or_dash;

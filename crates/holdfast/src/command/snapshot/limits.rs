@@ -7,7 +7,7 @@ use holdfast_client::v1;
 #[derive(clap::Args, Debug)]
 pub struct Limits {
     /// Maximum number of partitions snapshotted concurrently in the cluster; 0 restores the default, 1024
-    #[arg(long, alias = "at-once", value_name = "PARTITIONS")]
+    #[arg(long, value_name = "PARTITIONS")]
     concurrency: Option<u32>,
 }
 
