@@ -20,7 +20,6 @@ use proto::v1;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
-use types::epoch::AUTH_SINCE;
 use types::{PartitionId, limits};
 
 /// Delay after a batch that contained denials or could not be committed.
@@ -109,11 +108,6 @@ impl AuditLog {
         }
     }
 
-    /// Whether all nodes can apply audit commands.
-    pub(crate) fn is_supported(&self) -> bool {
-        self.core.map().version() >= AUTH_SINCE
-    }
-
     /// Queues a denial.
     pub(crate) fn denied(&self, record: AuditRecord) {
         self.denials.inc();
@@ -126,9 +120,6 @@ impl AuditLog {
     }
 
     fn enqueue(&self, append: Vec<AuditRecord>, complete: Vec<Completion>) {
-        if !self.is_supported() {
-            return;
-        }
         let mut queue = self.queue.lock();
         for record in append {
             match record.outcome() {

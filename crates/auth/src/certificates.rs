@@ -28,7 +28,6 @@ use proto::peer::StatusAsk;
 use proto::v1;
 use tonic::{Request, Response, Status};
 use types::NodeId;
-use types::epoch::{HOST_TOKENS_SINCE, TOKEN_ROLES_SINCE};
 use types::limits::REPLICATION_FACTOR;
 
 pub use self::host::{HostKeys, HostRole};
@@ -322,11 +321,6 @@ impl v1::certificates_server::Certificates for CertificatesService {
                 "only a controller has hosts, and at most {MAX_HOSTS}"
             )));
         }
-        if core.map().version() < TOKEN_ROLES_SINCE {
-            return Err(Status::failed_precondition(
-                "join tokens need cluster version 14; upgrade all controllers",
-            ));
-        }
         if request.kind != "controller" && core.tls().config().peer_names.contains(&request.name) {
             return Err(invalid(
                 "the name is in tls.peer_names, so the certificate would be a controller's",
@@ -355,11 +349,6 @@ impl v1::certificates_server::Certificates for CertificatesService {
         &self,
         request: Request<v1::CreateHostTokenRequest>,
     ) -> RpcResult<v1::CreateJoinTokenResponse> {
-        if self.core().map().version() < HOST_TOKENS_SINCE {
-            return Err(Status::failed_precondition(
-                "host tokens need cluster version 15; upgrade all controllers",
-            ));
-        }
         let request = request.into_inner();
         self.store_token(host::new_token(&request)?, request.ttl_ms).await
     }

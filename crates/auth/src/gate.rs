@@ -226,7 +226,7 @@ impl Authorizer {
     async fn begin_entry(&self, call: &Arc<Call>, grants: &Grants) -> Result<PendingEntry, Status> {
         let record = call.audit_record();
         let mut written = None;
-        if grants.is_restricted && !grants.is_controller() && self.audit.is_supported() {
+        if grants.is_restricted && !grants.is_controller() {
             let committed = self.audit.write_ahead(&record).await;
             written = Some(committed.map_err(|error| ServerError::Unavailable {
                 text: format!(

@@ -9,7 +9,6 @@ use node::request;
 use node::rpc::RpcResult;
 use proto::v1;
 use tonic::{Request, Response, Status};
-use types::epoch::TOKEN_ROLES_SINCE;
 
 pub use self::changes::check_name;
 use crate::call::current;
@@ -247,8 +246,7 @@ impl v1::access_server::Access for AccessService {
             created_by: request::principal(),
             roles: Vec::new(),
         };
-        let has_own_roles = call.authorizer().store().core().map().version() >= TOKEN_ROLES_SINCE;
-        change(|grants| changes::create_token(&grants.policy, &request, &id, &token, has_own_roles)).await?;
+        change(|grants| changes::create_token(&grants.policy, &request, &id, &token)).await?;
         let token = Some(api_token(&id, &token));
         Ok(Response::new(v1::CreateTokenResponse { token, secret }))
     }

@@ -18,7 +18,6 @@ use prost::Message;
 use proto::v1;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use types::epoch::AUTH_SINCE;
 use types::{PartitionId, limits};
 
 /// Interval between checks of whether all nodes have received the entries.
@@ -96,18 +95,6 @@ pub fn auth_to_api(auth: etcd_snapshot::Auth) -> Option<v1::ImportedAuth> {
         users: auth.users.into_iter().map(user).collect(),
         roles: auth.roles.into_iter().map(role).collect(),
     })
-}
-
-/// Fails if there are entries to write, but some node could not apply them.
-pub(crate) fn check_version(core: &Core, entries: &[Entry]) -> Result<(), Status> {
-    let version = core.map().version();
-    if entries.is_empty() || version >= AUTH_SINCE {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "the source has users, roles or secrets, which require cluster version {AUTH_SINCE}, but it is {version}; \
-         upgrade all nodes"
-    )))
 }
 
 /// Writes the entries of a source namespace to the reserved namespace `target`, and waits until every reachable

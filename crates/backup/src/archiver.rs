@@ -29,7 +29,7 @@ use raft::LogHold;
 use repository::Permits;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use types::epoch::{LOG_ARCHIVE_SINCE, SHARED_MARKS_SINCE};
+use types::epoch::CLUSTER_VERSION_OLDEST;
 use types::{NodeId, PartitionId};
 
 pub(crate) use self::status::{cluster_notices, cluster_problems};
@@ -175,15 +175,6 @@ pub(crate) fn register(
     registry.task(base::run(registry.core.clone(), archiver));
 }
 
-fn is_supported(core: &Core) -> bool {
-    core.map().version() >= LOG_ARCHIVE_SINCE
-}
-
-/// Whether every node can read the marks that `idle` writes. Until then, each leader uploads its own.
-fn shares_marks(core: &Core) -> bool {
-    core.map().version() >= SHARED_MARKS_SINCE
-}
-
 /// Never returns.
 async fn poll(core: Arc<Core>, archiver: Arc<Archiver>) {
     loop {
@@ -221,10 +212,12 @@ impl Snapshotter {
     /// Archives the logs of all local replicas until now. A node does this before it stops, while there is still a
     /// quorum, so that a cluster that was shut down cleanly can be restored to its end.
     pub async fn flush_archive(&self, core: &Arc<Core>) {
-        let archiver = self.archiver.get().and_then(Weak::upgrade);
-        let Some(archiver) = archiver.filter(|_| is_supported(core)) else {
+        let Some(archiver) = self.archiver.get().and_then(Weak::upgrade) else {
             return;
         };
+        if core.map().version() < CLUSTER_VERSION_OLDEST {
+            return;
+        }
         let replicas = core
             .raft()
             .replicas()
@@ -295,7 +288,7 @@ impl Archiver {
     }
 
     fn is_due(&self, core: &Core, replica: &raft::Replica) -> bool {
-        if !is_supported(core) || replica.is_quarantined() {
+        if replica.is_quarantined() {
             return false;
         }
         let partition = replica.partition();
@@ -303,7 +296,7 @@ impl Archiver {
         // A partition without slots is retired within seconds.
         let is_leaving = partition != PartitionId::META && !core.map().has_slots(partition.0);
         let is_idle = progress.index >= Some(replica.applied_index());
-        if is_idle && !is_leaving && shares_marks(core) {
+        if is_idle && !is_leaving {
             return false;
         }
         if !replica.is_leader() {
@@ -335,7 +328,7 @@ impl Hooks for Archiver {
     fn log_hold(&self, partition: PartitionId) -> Option<LogHold> {
         let core = self.core.upgrade()?;
         let has_space = core.disk_guard().free_bytes() > self.snapshotter.scheduler().min_free_bytes();
-        (has_space && is_supported(&core)).then(|| LogHold {
+        has_space.then(|| LogHold {
             after: self.progress_of(partition).index.unwrap_or(0),
             max_bytes: self.backlog_bytes,
         })

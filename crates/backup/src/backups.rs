@@ -301,10 +301,7 @@ impl backups_server::Backups for Service {
     async fn create(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::Operation> {
         let source = parse_source(request.get_ref())?;
         // Fail before any hook runs if the repository cannot be opened.
-        self.0
-            .snapshotter()?
-            .check_version(&self.0.core)
-            .map_err(repository_status)?;
+        self.0.snapshotter()?;
         self.0.query(|_| async { Ok(()) }).await?;
         let namespace = source.namespace().to_owned();
         let name = source.service().to_owned();

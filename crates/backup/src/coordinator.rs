@@ -142,7 +142,7 @@ async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut
     let limits = limits(snapshotter);
     let mut plan = plan_snapshots(input, &limits);
     let mut publish = std::mem::take(&mut plan.publish);
-    publish.extend(publish::early_intent_jobs(&snapshots.jobs, map.version().0));
+    publish.extend(publish::early_intent_jobs(&snapshots.jobs));
     let mut changes = plan.changes();
     if schedules_now {
         state.schedules_checked_at = Some(Instant::now());

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use machine::record::meta::{Partition, Replica};
 use node::Core;
 use proto::peer::NodeReport;
-use types::epoch::PARTIAL_SETS_SINCE;
 use types::{NodeId, PartitionId};
 
 /// Returns the data partitions among `suspects` that a set may lack, because no majority of their voters is running.
 pub(crate) async fn without_quorum(core: &Core, suspects: &[u32]) -> BTreeSet<PartitionId> {
-    if suspects.is_empty() || core.map().version() < PARTIAL_SETS_SINCE {
+    if suspects.is_empty() {
         return BTreeSet::new();
     }
     let reports = core.collect_reports(suspects, false).await;

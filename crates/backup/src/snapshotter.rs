@@ -36,7 +36,6 @@ use repository::{Cause, Error, HashCache, Keys, Repository, Scheduler, Store};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
-use types::epoch::AUTH_SINCE;
 use types::{ClusterId, PartitionId, ReplicaId};
 
 pub(crate) use health::monitor_health;
@@ -245,18 +244,6 @@ impl Snapshotter {
             (Err(text), true) => Err(Error::new("encrypt with", "`auth.keyring`", Cause::Invalid(text))),
             (Err(_), false) => Ok(Keys::None),
         }
-    }
-
-    /// Fails if this node encrypts, but some node may not understand encrypted objects. Call it before writing.
-    pub(crate) fn check_version(&self, core: &Core) -> Result<(), Error> {
-        let version = core.map().version();
-        if !self.encrypts || version >= AUTH_SINCE {
-            return Ok(());
-        }
-        let text = format!(
-            "`snapshots.encrypt` requires cluster version {AUTH_SINCE}, but it is {version}; upgrade all nodes"
-        );
-        Err(Error::new("write to", "the repository", Cause::Invalid(text)))
     }
 
     async fn prepare(&self, settings: &repository::Config) -> Result<Repository, Error> {

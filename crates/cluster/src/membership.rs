@@ -24,7 +24,6 @@ use parking_lot::Mutex;
 use planner::{GroupMembership, MembershipChange, next_change};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use types::epoch::ZONES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::TRANSFER_LAG_ENTRIES;
 use types::{NodeId, PartitionId, ReplicaId};
@@ -113,17 +112,10 @@ fn plan_next_change(
     excluded: &BTreeMap<ReplicaId, Instant>,
 ) -> Option<(raft::Replica, MembershipChange)> {
     let map = core.map();
-    let mut desired = map.partition(partition)?.clone();
-    if map.version() < ZONES_SINCE {
-        // An older meta leader completes a move only once both of its replicas vote.
-        desired
-            .replicas
-            .iter_mut()
-            .for_each(|replica| replica.replaces = 0);
-    }
+    let desired = map.partition(partition)?;
     let (replica, mut members) = observe_membership(core, partition)?;
     members.caught_up.retain(|id| !excluded.contains_key(id));
-    let change = next_change(&desired, &members, allow_partial);
+    let change = next_change(desired, &members, allow_partial);
     Some((replica, change))
 }
 

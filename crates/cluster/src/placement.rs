@@ -15,7 +15,6 @@ use node::{Core, ServerError, meta_command};
 use planner::presence::PresenceTracker;
 use planner::{LeaderTransfer, ObservedCluster, PlacementPolicy, Step, plan_leaders, plan_placement};
 use proto::peer::NodeReport;
-use types::epoch::ZONES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::{NodeId, PartitionId};
 
@@ -95,7 +94,7 @@ async fn reconcile(
         },
     );
     let planned = !steps.is_empty();
-    propose(core, &map, steps).await;
+    propose(core, steps).await;
     // After the steps, which cancel the moves off a node that is back only while it is still marked as lost.
     let now_ms = core.env().clock.now_ms();
     for (node, presence) in presence.plan(&map, &silences(&reports), core.node_id(), now_ms) {
@@ -122,9 +121,8 @@ async fn reconcile(
 }
 
 /// Commits each partition's steps together, so that its leader never acts on a part of them.
-async fn propose(core: &Core, map: &ClusterMap, steps: Vec<Step>) {
-    let is_together =
-        |step: &Step, next: &Step| map.version() >= ZONES_SINCE && step.partition() == next.partition();
+async fn propose(core: &Core, steps: Vec<Step>) {
+    let is_together = |step: &Step, next: &Step| step.partition() == next.partition();
     let proposals = steps.chunk_by(is_together).map(|steps| async move {
         steps
             .iter()

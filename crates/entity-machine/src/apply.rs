@@ -23,10 +23,10 @@ use crate::{
 };
 use edit::{Edit, Rejection};
 use machine::apply::{CommandError, Context, refusal};
-use machine::command::ROLLOUTS_FORMAT;
 use machine::outcome::{CommandResult, Empty, RefusalKind};
 use machine::record::key::{self, Kind};
 use machine::record::{Space, encode};
+use machine::replay::ROLLOUTS_FORMAT;
 use machine::view::ViewError;
 
 /// Number of old responses that a heartbeat deletes.

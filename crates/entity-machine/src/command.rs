@@ -10,14 +10,13 @@ use machine::command::Body;
 use machine::guard::Initiator;
 use machine::record::encode;
 use types::ClusterVersion;
-use types::epoch::SIGNALS_SINCE;
 
 /// A change to the entities of a service. It is never proposed in a session.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityCommand {
     #[prost(oneof = "EntityChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<EntityChange>,
-    /// Whether it is applied by the rules of [`SIGNALS_SINCE`]. Without this, it must have none of that version's fields.
+    /// Always set, except in the logs of formats 13 and 14, whose commands are applied by the rules of their time.
     #[prost(bool, tag = "15")]
     pub has_signals: bool,
 }
@@ -56,12 +55,11 @@ pub enum EntityChange {
     Replayed(ReplayVerdict),
 }
 
-impl EntityChange {
-    /// Returns the command for a cluster at `version`.
-    pub fn at(self, version: ClusterVersion) -> Body {
+impl From<EntityChange> for Body {
+    fn from(change: EntityChange) -> Body {
         Body::Entity(encode(&EntityCommand {
-            change: Some(self),
-            has_signals: version >= SIGNALS_SINCE,
+            change: Some(change),
+            has_signals: true,
         }))
     }
 }

@@ -203,7 +203,7 @@ impl StepKind {
         matches!(self, StepKind::Read | StepKind::Patch | StepKind::DeprecatedPatch)
     }
 
-    /// Whether it needs [`types::epoch::SIGNALS_SINCE`], and a member that knows it.
+    /// Whether it belongs to signals, which the journals of format 14 lack.
     pub(crate) fn needs_signals(self) -> bool {
         matches!(self, StepKind::Wait | StepKind::Patch | StepKind::DeprecatedPatch)
     }

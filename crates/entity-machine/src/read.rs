@@ -3,7 +3,6 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use types::epoch::SIGNALS_SINCE;
 use types::{ClusterVersion, limits};
 
 use super::{
@@ -191,25 +190,15 @@ pub(crate) fn options(
 }
 
 /// Returns the command that follows `previous` in copying all entities to another key space, until one is the last.
-/// Members and the history are not copied, and remembered responses only to a cluster whose `version` can take them.
-pub fn export(
-    view: &dyn View,
-    space: Space,
-    previous: Option<&Import>,
-    version: ClusterVersion,
-) -> Result<Import, ViewError> {
-    let has_responses = version >= SIGNALS_SINCE;
+/// Members and the history are not copied.
+pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Result<Import, ViewError> {
     let usage = usage(view, space)?;
     let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
     let mut import = Import {
         number: previous.map_or(0, |previous| previous.number + 1),
         sequence: usage.sequence,
         schemas: usage.schemas,
-        request_retention_ms: if has_responses {
-            usage.request_retention_ms
-        } else {
-            0
-        },
+        request_retention_ms: usage.request_retention_ms,
         ..Import::default()
     };
     let last_entity = previous.and_then(|previous| previous.entities.last());
@@ -228,9 +217,6 @@ pub fn export(
     ] {
         let (mut from, to) = key::family(space, kind);
         if kind == Kind::EntityResponse {
-            if !has_responses {
-                continue;
-            }
             from = keys::response(space, keys::period(clock_ms).saturating_sub(1), &[]);
         }
         let rest = visit(view, &from.max(after.clone()), &to, |key, value| {

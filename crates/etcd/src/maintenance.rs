@@ -17,7 +17,6 @@ use machine::record::meta::{AlarmKind, Change, LeaderPin, NodeState};
 use node::status;
 use node::{MetaWriter, Queried, ServerError};
 use tonic::{Request, Response, Status, async_trait};
-use types::epoch::ALARMS_SINCE;
 use types::{NodeId, PartitionId, limits};
 use watch::stream::NO_LEADER_TIMEOUT;
 
@@ -214,16 +213,14 @@ impl Etcd {
 
     /// Pins the leadership before it transfers it, so that the balancer never sees the new leader unpinned.
     async fn pin_and_transfer(&self, partition: PartitionId, target: NodeId) -> Result<(), ServerError> {
-        if self.core.map().version() >= ALARMS_SINCE {
-            let pin = LeaderPin {
-                partition: partition.0,
-                node: target.0,
-            };
-            let meta = MetaWriter {
-                core: self.core.clone(),
-            };
-            meta.change(Change::PinLeader(pin), None).await?;
-        }
+        let pin = LeaderPin {
+            partition: partition.0,
+            node: target.0,
+        };
+        let meta = MetaWriter {
+            core: self.core.clone(),
+        };
+        meta.change(Change::PinLeader(pin), None).await?;
         self.core.transfer_leader(partition, target).await
     }
 

@@ -12,7 +12,6 @@ use machine::query::{LeaseQuery, QueryKind};
 use node::status::LEASE_NOT_FOUND;
 use node::{BUSY_RETRY_MS, Batcher, KeySpace, ServerError};
 use tonic::Status;
-use types::epoch::{BATCHED_RENEWALS_SINCE, COVERED_LEASES_SINCE};
 use types::limits::PARTITION_QUEUE;
 use types::{NamespaceId, PartitionId};
 
@@ -39,7 +38,7 @@ impl Etcd {
         space: &CallerSpace,
         id: i64,
     ) -> Result<PbLeaseKeepAliveResponse, Status> {
-        if !space.may_renew_any_lease().await? || self.core.map().version() < BATCHED_RENEWALS_SINCE {
+        if !space.may_renew_any_lease().await? {
             return Box::pin(self.renew_one(space, id)).await;
         }
         let etcd = self.clone();
@@ -60,7 +59,7 @@ impl Etcd {
     async fn renew_all(self: Arc<Self>, space: KeySpace, ids: Vec<i64>) -> Vec<Renewal> {
         let leases = LeaseIds {
             ids: ids.clone(),
-            covered: self.core.map().version() >= COVERED_LEASES_SINCE,
+            covered: true,
         };
         let command = node::command(&space, Body::LeaseRenew(leases));
         let proposed = match self.core.propose(space.partition, command).await {

@@ -10,8 +10,6 @@ mod restore;
 mod transfer;
 
 use bytes::Bytes;
-use types::ClusterVersion;
-use types::epoch::{LARGE_VALUES_SINCE, LINKED_HISTORY_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE};
 
 pub use key_ranges::KeyRanges;
 pub use properties::Properties;
@@ -20,55 +18,13 @@ pub use transfer::{
     RawRecord, TransferBegin, TransferClear, TransferCommand, TransferFill, TransferStep, TransferVerify,
 };
 
-/// The newest [`Batch`] format that this build writes. A node that reads a newer format stops.
+/// The [`Batch`] format that this build writes. A node that reads a newer format stops.
 pub const BATCH_FORMAT: u32 = 5;
-
-/// From the first batch of this format on, each put or delete in a partition records the position of the put
-/// it supersedes. Compaction can then find that put with a point read instead of a reverse seek.
-pub(crate) const LINKED_HISTORY_FORMAT: u32 = 2;
-
-/// From the first batch of this format on, a limited range in a transaction is charged only for the key-values
-/// that it returns, a host that replaces another does not count against the host limit, and an instance of a managed
-/// service must have a stored version.
-pub const BOUNDED_RANGES_FORMAT: u32 = 3;
-
-/// From the first batch of this format on, a put stores a large value only in the revision log, and a replica may
-/// keep large records in blob files.
-pub const LARGE_VALUES_FORMAT: u32 = 4;
-
-/// From the first batch of this format on, every update and restart of a service has a change plan, a service records
-/// the versions that never became stable, and the guard treats a rollback as an action of its own.
-pub const ROLLOUTS_FORMAT: u32 = 5;
-
-/// From the first batch of this format on, a client's put stores all but small values only in the revision log, and a
-/// replica may keep its history in a column family of its own.
-pub const SEPARATE_HISTORY_FORMAT: u32 = 5;
-
-/// From the first batch of this format on, most puts write no version record.
-pub(crate) const SPARSE_INDEX_FORMAT: u32 = 5;
-
-/// From the first batch of this format on, shortening a key space's retention samples its revision, as a write does.
-pub(crate) const SAMPLED_RETENTION_FORMAT: u32 = 5;
-
-/// Returns the newest [`Batch`] format that every node of a cluster at `version` understands.
-pub fn batch_format(version: ClusterVersion) -> u32 {
-    if version >= ROLLOUTS_SINCE {
-        ROLLOUTS_FORMAT
-    } else if version >= LARGE_VALUES_SINCE {
-        LARGE_VALUES_FORMAT
-    } else if version >= SERVICE_SESSIONS_SINCE {
-        BOUNDED_RANGES_FORMAT
-    } else if version >= LINKED_HISTORY_SINCE {
-        LINKED_HISTORY_FORMAT
-    } else {
-        1
-    }
-}
 
 /// One log entry: commands proposed together, applied in order.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Batch {
-    /// See [`batch_format`].
+    /// [`BATCH_FORMAT`], or an earlier one in a stored log; see [`crate::replay`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The partition clock as read by the leader, in milliseconds. `apply` never lets it go backwards.
@@ -103,8 +59,7 @@ pub struct Command {
     /// Namespace id, or 0 for partition-wide commands.
     #[prost(uint32, tag = "6")]
     pub namespace: u32,
-    /// If set, the command is rejected if it uses a lease that has other keys than these. Requires cluster
-    /// version 10.
+    /// If set, the command is rejected if it uses a lease that has other keys than these.
     #[prost(message, optional, boxed, tag = "7")]
     pub writable: Option<Box<KeyRanges>>,
     /// `None` means that this build does not know the command's kind. Applying it stops the node.
@@ -160,25 +115,25 @@ pub enum Body {
     /// Changes the cluster's metadata. Only for partition 0. It is boxed, or every put would copy its size.
     #[prost(message, tag = "23")]
     Meta(Box<crate::record::meta::MetaCommand>),
-    /// One step of restoring a key space from a snapshot. Requires cluster version 3.
+    /// One step of restoring a key space from a snapshot.
     #[prost(message, tag = "24")]
     Restore(Restore),
     /// Permanently closes the key space of a namespace that was removed from the cluster map. `CompactStep`
-    /// then removes its records. Requires cluster version 4.
+    /// then removes its records.
     #[prost(message, tag = "25")]
     NamespaceDelete(crate::outcome::Empty),
     /// Changes the service stored in this key space. It is an encoded message of the
-    /// [service extension](crate::Machine::services). Requires cluster version 5.
+    /// [service extension](crate::Machine::services).
     #[prost(bytes = "bytes", tag = "26")]
     Service(Bytes),
     /// Changes the entities of the service stored in this key space. It is an encoded message of the
-    /// [entity extension](crate::Machine::entities). Requires cluster version 12.
+    /// [entity extension](crate::Machine::entities).
     #[prost(bytes = "bytes", tag = "27")]
     Entity(Bytes),
-    /// Renews several leases. Requires cluster version 13.
+    /// Renews several leases.
     #[prost(message, tag = "28")]
     LeaseRenew(LeaseIds),
-    /// One step of a move of slots, for the partition as a whole. Requires cluster version 14.
+    /// One step of a move of slots, for the partition as a whole.
     #[prost(message, tag = "29")]
     Transfer(TransferCommand),
 }
@@ -390,7 +345,7 @@ pub struct LeaseId {
 pub struct LeaseIds {
     #[prost(sfixed64, repeated, tag = "1")]
     pub ids: Vec<i64>,
-    /// Whether a renewal [covers](crate::record::lease::Lease::covered) its lease. Requires cluster version 14.
+    /// Whether a renewal [covers](crate::record::lease::Lease::covered) its lease.
     #[prost(bool, tag = "2")]
     pub covered: bool,
 }

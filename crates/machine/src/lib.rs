@@ -34,6 +34,7 @@ pub mod outcome;
 pub mod overlay;
 pub mod query;
 pub mod record;
+pub mod replay;
 pub mod restore;
 pub mod testing;
 pub mod transfer;

@@ -59,8 +59,7 @@ pub enum QueryKind {
     /// A read-only transaction. A transaction that writes is rejected as `Invalid`.
     #[prost(message, tag = "9")]
     Txn(crate::command::TxnRequest),
-    /// The entities of a service. It is an encoded message of the entity extension, and so is the result. Requires
-    /// cluster version 12.
+    /// The entities of a service. It is an encoded message of the entity extension, and so is the result.
     #[prost(bytes = "bytes", tag = "11")]
     Entity(Bytes),
 }

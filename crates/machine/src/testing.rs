@@ -113,12 +113,6 @@ pub fn command(space: Space, body: Body) -> Command {
     }
 }
 
-/// The cluster version that a command of the core requires.
-pub fn min_cluster_version(command: &Command) -> ClusterVersion {
-    let properties = Machine::CORE.properties(command);
-    properties.expect("the command is known").min_cluster_version
-}
-
 pub fn put(key: &str, value: &str, lease: i64) -> Body {
     let key = key.to_owned().into();
     let value = value.to_owned().into();

@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use types::{ClusterId, NodeId, PartitionId, ReplicaId};
 
 use crate::admission::Admission;
+use crate::client_refusal::ClientRefusal;
 use crate::disk_guard::DiskGuard;
 use crate::error::ServerError;
 use crate::hashes::StateHashes;
@@ -98,8 +99,7 @@ pub struct Core {
     /// The monotonic time at which the node began to accept requests.
     started_ms: OnceLock<u64>,
     stopping: AtomicBool,
-    /// Why the node refuses all clients; see module `fork_guard`.
-    pub(crate) refusal: Arc<OnceLock<String>>,
+    pub(crate) refusal: Arc<ClientRefusal>,
 }
 
 impl Core {
@@ -323,6 +323,7 @@ impl Core {
                 drop(names);
             }
             MapUpdate::Replaced(newest) if revision > names.revision() || names.map.cluster.is_none() => {
+                self.refusal.set_map_version(newest.map.version());
                 let newest = Arc::new(newest);
                 let old = std::mem::replace(&mut *names, newest.clone());
                 drop(names);
@@ -446,8 +447,8 @@ impl Core {
     }
 
     /// Why the node refuses all clients, if it does.
-    pub fn refusal(&self) -> Option<&str> {
-        self.refusal.get().map(String::as_str)
+    pub fn refusal(&self) -> Option<String> {
+        self.refusal.reason()
     }
 
     /// Marks the node as shutting down.

@@ -69,7 +69,7 @@ pub(crate) async fn wait_for_calls(core: &Core, data: &DataDir) {
         }
     };
     let _ = tokio::time::timeout(REDIAL_TIME, joined).await;
-    if core.refusal().is_none()
+    if !core.refusal.is_permanent()
         && let Err(error) = data.set_called_by_another_cluster(false)
     {
         tracing::warn!(%error, "failed to record that no other cluster calls this node");
@@ -95,7 +95,7 @@ pub(crate) async fn run(core: Arc<Core>, data: Arc<DataDir>) {
         peer.expected
     );
     tracing::error!("{text}");
-    core.refusal.get_or_init(|| text);
+    core.refusal.refuse_permanently(text);
     if let Err(error) = data.set_called_by_another_cluster(true) {
         tracing::warn!(%error, "failed to record that another cluster calls this node");
     }

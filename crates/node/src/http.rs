@@ -172,7 +172,7 @@ pub fn not_ready_reasons(core: &Core) -> Vec<String> {
     if core.is_stopping() {
         reasons.push("stopping".to_owned());
     }
-    reasons.extend(core.refusal().map(str::to_owned));
+    reasons.extend(core.refusal());
     let map = core.map();
     if map.cluster.is_none() {
         reasons.push("the cluster map has not been received yet".to_owned());

@@ -11,7 +11,6 @@ use machine::record::meta::{AddReplica, Change, Node, NodeState, Presence, Remov
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{JoinReply, JoinRequest, PeerAddress};
 use tonic::{Code, Status};
-use types::epoch::ZONES_SINCE;
 use types::stored_text::reword;
 use types::{NodeId, PartitionId};
 
@@ -76,7 +75,6 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             "this node has not yet registered its peer address",
         ));
     }
-    let has_zones = core.map().version() >= ZONES_SINCE;
     let predecessors = predecessors(core, &request)?;
     let node = Node {
         id: request.node_id,
@@ -88,8 +86,7 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
         version: request.version,
         state: NodeState::Active as i32,
         boots: 0,
-        // Otherwise the node records it after the upgrade.
-        zone: if has_zones { request.zone } else { String::new() },
+        zone: request.zone,
         presence: Presence::Present as i32,
     };
     let command = meta_command(Change::AdmitNode(node));
@@ -143,12 +140,6 @@ fn predecessors(core: &Core, request: &JoinRequest) -> Result<Vec<u64>, Status> 
     let mut candidates = others.clone().filter(is_named).peekable();
     if candidates.peek().is_some() && candidates.all(|node| is_reachable(&node)) {
         return refuse("it is running; join without --replaces, and then drain it");
-    }
-    if map.version() < ZONES_SINCE {
-        if !named.is_empty() {
-            return refuse("some nodes are not upgraded; join without --replaces, and then drain it");
-        }
-        return Ok(Vec::new());
     }
     let replaced = others.filter(|node| is_named(node) || node.peer_address == request.peer_address);
     Ok(replaced

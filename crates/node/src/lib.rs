@@ -11,6 +11,7 @@ mod attempt;
 mod batcher;
 mod bootstrap;
 mod client_port;
+mod client_refusal;
 pub mod config;
 mod connections;
 mod core;
@@ -57,6 +58,7 @@ mod start_error;
 pub mod status;
 pub mod tls;
 mod transfers;
+mod upgrade;
 mod window;
 
 pub use self::core::Core;

@@ -36,7 +36,7 @@ use crate::ports::{Listeners, Ports};
 use crate::registry::{FeatureParts, Registry};
 use crate::start_error::StartError;
 use crate::tls::{NodeTls, Port};
-use crate::{bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas};
+use crate::{bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas, upgrade};
 
 /// Registers a node's features.
 pub type Features<'a> = Box<dyn FnOnce(&mut Registry<'_>) + Send + 'a>;
@@ -157,7 +157,9 @@ impl Node {
             meta,
         };
         spawn_kernel_tasks(&core, &config, &data, local, &tasks, &stop);
-        parts.tasks.drain(..).for_each(|task| drop(tasks.spawn(task)));
+        for task in parts.tasks.drain(..) {
+            tasks.spawn(upgrade::run_when_served(core.clone(), stop.clone(), task));
+        }
         if waits_for_calls {
             fork_guard::wait_for_calls(&core, &data).await;
         }
@@ -277,6 +279,7 @@ fn spawn_kernel_tasks(
     let replicas = replicas::run(core.clone(), data.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(peers));
     tasks.spawn(stop.clone().run_until_cancelled_owned(replicas));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(upgrade::run(core.clone())));
     let fork_guard = fork_guard::run(core.clone(), data.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(fork_guard));
     let locate = locate::run(core.clone(), config.cluster.join.clone());

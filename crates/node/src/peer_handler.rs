@@ -15,7 +15,6 @@ use storage::IncomingCheckpoint;
 use telemetry::Span;
 use tokio::sync::mpsc;
 use tonic::Status;
-use types::epoch::ClusterVersion;
 use types::{NodeId, PartitionId, limits};
 
 use crate::admin::{decode, handle_admin, invalid, no_replica};
@@ -122,11 +121,6 @@ impl raft::RequestHandler for PeerHandler {
     async fn join(&self, request: peer::JoinRequest) -> Result<peer::JoinReply, Status> {
         let core = self.core()?;
         crate::join::admit(&core, request).await
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        let core = self.core.upgrade();
-        core.map_or(ClusterVersion::default(), |core| core.map().version())
     }
 
     fn log_hold(&self, partition: PartitionId) -> Option<raft::LogHold> {

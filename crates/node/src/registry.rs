@@ -99,8 +99,8 @@ impl Registry<'_> {
         self.parts.collectors.push(Box::new(collect));
     }
 
-    /// Runs a task from the time the local replicas are open until shutdown drops it. A leader task runs on
-    /// every node and acts on the partitions in [`Core::led_here`].
+    /// Runs a task from the time the node has a cluster map that it serves until shutdown drops it. A leader task
+    /// runs on every node and acts on the partitions in [`Core::led_here`].
     pub fn task(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         self.graceful_task(async move {

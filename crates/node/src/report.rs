@@ -129,7 +129,7 @@ impl Core {
         self.collect_detailed_reports(&request).await
     }
 
-    /// Like [`Core::collect_reports`], with the optional parts that `request` selects. Older nodes omit them.
+    /// Like [`Core::collect_reports`], with the optional parts that `request` selects.
     pub async fn collect_detailed_reports(&self, request: &StatusAsk) -> BTreeMap<NodeId, NodeReport> {
         let body = request.encode_to_vec();
         // Use the transport's peer list, which exists even if this node has no map.

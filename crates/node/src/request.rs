@@ -28,6 +28,7 @@ use tracing::Instrument;
 use types::ClusterId;
 use types::limits::{FAILURE_LOGS_PER_SECOND, REQUEST_ID_BYTES};
 
+use crate::client_refusal::ClientRefusal;
 use crate::error::ServerError;
 use crate::metrics::Metrics;
 use crate::status::other_cluster;
@@ -235,8 +236,7 @@ pub(crate) struct Requests {
     ids: IdGenerator,
     /// This cluster's id, as a header value.
     cluster: HeaderValue,
-    /// Once set, the error of every request.
-    refusal: Arc<OnceLock<String>>,
+    refusal: Arc<ClientRefusal>,
     metrics: Arc<Metrics>,
     log_limiter: LogRateLimiter,
 }
@@ -246,7 +246,7 @@ impl Requests {
     pub(crate) fn new(
         process: u64,
         cluster: ClusterId,
-        refusal: Arc<OnceLock<String>>,
+        refusal: Arc<ClientRefusal>,
         metrics: Arc<Metrics>,
     ) -> Arc<Requests> {
         let ids = IdGenerator {
@@ -285,8 +285,8 @@ impl Requests {
 
     /// Returns an error if the request is addressed to another cluster, or may be meant for one.
     fn check_cluster(&self, headers: &HeaderMap) -> Option<Status> {
-        if let Some(text) = self.refusal.get() {
-            return Some(ServerError::Unavailable { text: text.clone() }.into());
+        if let Some(text) = self.refusal.reason() {
+            return Some(ServerError::Unavailable { text }.into());
         }
         let requested = headers
             .get(&CLUSTER)

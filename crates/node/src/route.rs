@@ -37,7 +37,7 @@ pub struct Proposed {
     pub location: Location,
     /// Term of the entry.
     pub term: u64,
-    /// The replica that led that term, or 0 if its node runs an older build that does not report it.
+    /// The replica that led that term.
     pub leader: ReplicaId,
     /// Log index of the entry.
     pub index: u64,

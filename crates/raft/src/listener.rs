@@ -26,7 +26,7 @@ pub struct LogHold {
     pub max_bytes: u64,
 }
 
-/// Serves forwarded requests and joins. Also supplies the cluster version and access to repository snapshots.
+/// Serves forwarded requests and joins. Also supplies access to repository snapshots.
 #[async_trait]
 pub trait RequestHandler: Send + Sync {
     /// Handles a unary request. `request_id` identifies the originating client request, if any.
@@ -57,12 +57,6 @@ pub trait RequestHandler: Send + Sync {
 
     /// Handles a join request from a node that has no identity yet.
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status>;
-
-    /// The version that all nodes support, which determines the entry format. Called per entry, so it must
-    /// not block.
-    fn cluster_version(&self) -> ClusterVersion {
-        CLUSTER_VERSION
-    }
 
     /// The entries of a partition that a purge should spare. Must not block.
     fn log_hold(&self, _partition: PartitionId) -> Option<LogHold> {

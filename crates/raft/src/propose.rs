@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use machine::command::batch_format;
+use machine::command::BATCH_FORMAT;
 use machine::{Batch, Command, Outcome, Reply};
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
@@ -224,7 +224,7 @@ async fn submit(group: &Arc<Group>, mut proposals: Vec<Proposal>, permit: EntryP
     }
     group.counters.count_batch(commands.len());
     let batch = Batch {
-        format: batch_format(group.handler.cluster_version()),
+        format: BATCH_FORMAT,
         clock_ms: group.clock.now_ms(Some(leader.term)),
         wall_ms: group.cluster_clock.now_ms(),
         commands,

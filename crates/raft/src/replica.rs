@@ -74,7 +74,7 @@ pub(crate) struct Group {
     pub(crate) followers: Arc<Followers>,
     /// Repository snapshots that can be offered to lagging replicas.
     pub(crate) offers: Arc<SnapshotOffers>,
-    /// Supplies the cluster version, which determines the format of new entries.
+    /// Names the entries that a purge should spare.
     pub(crate) handler: Arc<dyn RequestHandler>,
     pub(crate) clock: PartitionClock,
     pub(crate) cluster_clock: Arc<ClusterClock>,

@@ -125,7 +125,7 @@ pub enum AppendResponse {
     Success,
     /// Only the entries up to this one were accepted.
     PartialSuccess(Option<LogId>),
-    /// The follower lacks the entry before the new ones. Older releases send no hint.
+    /// The follower lacks the entry before the new ones.
     Conflict(Option<ConflictHint>),
     /// The follower has seen this higher vote.
     HigherVote(Vote),

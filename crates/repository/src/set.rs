@@ -45,8 +45,7 @@ impl Drop for SetIntent {
 
 impl Repository {
     /// Writes an early intent: set `number` will reference snapshots of these partitions, at these log
-    /// indexes or later. Builds before [`types::epoch::EARLY_SET_INTENTS_SINCE`] do not understand such an
-    /// intent. Use the result soon, because it is not renewed until publishing starts.
+    /// indexes or later. Use the result soon, because it is not renewed until publishing starts.
     pub async fn write_early_set_intent(
         &self,
         number: u64,

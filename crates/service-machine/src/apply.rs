@@ -29,9 +29,10 @@ use crate::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate
 use guard::GuardEdit;
 use machine::apply::kv_write::Write;
 use machine::apply::{CommandError, Context, refusal, refusal_with_detail};
-use machine::command::{DeleteRangeRequest, PutRequest, ROLLOUTS_FORMAT};
+use machine::command::{DeleteRangeRequest, PutRequest};
 use machine::outcome::{Allocated, CommandResult, Effect, Refusal, RefusalKind};
 use machine::record::{Space, encode};
+use machine::replay::ROLLOUTS_FORMAT;
 use machine::view::ViewError;
 
 /// Applies one command.

@@ -4,7 +4,6 @@
 mod guard;
 mod job;
 mod operation;
-mod version;
 
 use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
@@ -247,8 +246,8 @@ pub struct Apply {
     /// Fails with `AlreadyExists` if the service exists with a different spec.
     #[prost(bool, tag = "3")]
     pub create_only: bool,
-    /// Who applied it; empty without a credential. It is not taken from the command's own principal, which nodes
-    /// before [`types::epoch::AUTH_SINCE`] would not store.
+    /// Who applied it; empty without a credential. It is not taken from the command's own principal, which format 8
+    /// did not store.
     #[prost(string, tag = "4")]
     pub principal: String,
     /// Names the secrets' versions if the leader is rotating them. No caller would see a refusal, so it is
@@ -258,10 +257,6 @@ pub struct Apply {
 }
 
 impl Apply {
-    fn has_security_fields(&self) -> bool {
-        !self.principal.is_empty() || !self.rotation.is_empty() || self.spec.secrets().next().is_some()
-    }
-
     /// Checks `create_only` and `version` against the desired version, which is `None` if the service does
     /// not exist.
     pub fn check_preconditions(&self, desired: Option<u64>) -> Option<Refusal> {

@@ -1,4 +1,4 @@
-//! The options of the `docker` driver. They require [`types::epoch::APPLICATIONS_SINCE`].
+//! The options of the `docker` driver.
 
 use std::collections::BTreeMap;
 
@@ -91,14 +91,6 @@ impl Launch {
             || (self.registry_secret() != old.registry_secret()
                 && self.secrets.is_empty() == old.secrets.is_empty()
                 && without_credentials(self) == without_credentials(old))
-    }
-
-    /// Whether an agent before protocol 5 would ignore one of its container's or Pod's options.
-    pub fn has_container_options(&self) -> bool {
-        let pod = self.kubernetes.as_ref();
-        self.container.is_some()
-            || self.registry_secret().is_some()
-            || pod.is_some_and(|pod| pod.needs_allowances())
     }
 }
 

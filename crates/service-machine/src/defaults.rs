@@ -1,7 +1,7 @@
 //! The defaults of a spec's fields.
 //!
 //! A default for a newer field is filled in only inside a message that the user has set. A spec that uses no
-//! newer feature therefore keeps its encoding, and older controllers can store it.
+//! newer feature therefore keeps its encoding, and so still equals the one that an earlier release stored.
 
 use types::limits;
 
@@ -14,7 +14,7 @@ pub const DRAIN_MS: u64 = 5 * 60 * 1000;
 pub const SHORT_DRAIN_MS: u64 = 10 * 1000;
 /// The default of `restart.max`, which no count of failures reaches. Released programs expect a number there.
 pub const UNLIMITED_RESTARTS: u32 = u32::MAX;
-/// The default of `restart.max` before [`types::epoch::ROLLOUTS_SINCE`].
+/// The default of `restart.max` in the specs that formats 8 and 13 stored.
 pub const LEGACY_MAX_RESTARTS: u32 = 5;
 /// How long an instance may take to become ready, and how long it may then stay unready.
 pub const READY_DEADLINE_MS: u64 = 20 * 60 * 1000;
@@ -76,8 +76,8 @@ impl Spec {
         }
     }
 
-    /// Gives every part without a limit on restarts the one that older controllers expect.
-    pub fn limit_restarts(&mut self) {
+    /// Gives every part without a limit on restarts the one that formats 8 and 13 gave it.
+    pub(crate) fn limit_restarts(&mut self) {
         if self.restarts.max == Some(UNLIMITED_RESTARTS) {
             self.restarts.max = Some(LEGACY_MAX_RESTARTS);
         }

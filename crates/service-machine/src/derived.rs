@@ -19,16 +19,6 @@ impl Spec {
         shards.sum()
     }
 
-    /// Whether controllers before [`types::epoch::LARGE_FLEETS_SINCE`] would reject its size.
-    pub(crate) fn exceeds_older_limits(&self) -> bool {
-        let mut components = self.components.iter();
-        let size =
-            |component: &Component| u64::from(component.shards) * u64::from(component.spec.scaling.max);
-        let instances = components.clone().map(size).fold(0, u64::saturating_add);
-        instances > types::limits::OLDER_COMPONENT_INSTANCES.into()
-            || components.any(|component| component.shards > types::limits::OLDER_SHARDS)
-    }
-
     /// The spec of the instances of a component. An empty name selects the service itself.
     pub fn part(&self, component: &str) -> Option<&Spec> {
         match component {
@@ -183,88 +173,10 @@ impl Spec {
         traffic
     }
 
-    /// Whether the spec has a field that controllers before [`types::epoch::VOLUMES_SINCE`] would drop.
-    pub fn has_newer_fields(&self) -> bool {
-        let placement = &self.placement;
-        let update = &self.update;
-        let traffic = &self.traffic;
-        self.launch.has_newer_fields()
-            || (self.volume.is_some() || self.retain_data_ms.is_some() || self.ordered_start)
-            || (self.roles.is_some() || !self.hooks.is_empty() || !self.files.is_empty())
-            || (self.backup.is_some() || !self.restore_from.is_empty())
-            || (!self.overrides.is_empty() || !self.components.is_empty())
-            || (!placement.anti_affinity.is_empty() || placement.preemptible.is_some())
-            || (update.canary.is_some() || update.rollback_data || update.max_shards != 0)
-            || (!traffic.listeners.is_empty() || !traffic.component.is_empty())
-    }
-
-    /// Whether the spec or a component has a field that controllers before [`types::epoch::SITES_SINCE`] would drop.
-    pub fn has_site_fields(&self) -> bool {
-        let placement = &self.placement;
-        (!self.sites.is_empty() || self.plan.is_some() || self.guard.is_some())
-            || (self.launch.kubernetes.is_some() || !placement.spread.is_empty())
-            || (!placement.colocate_with.is_empty() || !placement.separate_from.is_empty())
-            || self.components.iter().any(|part| part.spec.has_site_fields())
-    }
-
-    /// Whether the spec or a component has a field that needs [`types::epoch::ROLLOUTS_SINCE`].
-    pub(crate) fn has_rollout_fields(&self) -> bool {
-        !self.launch.artifacts.is_empty()
-            || self.launch.on_disconnect.is_some()
-            || self.launch.origin.is_some()
-            || self.archive.is_some()
-            || self.restore_to_wall_ms != 0
-            || self
-                .entities
-                .is_some_and(|entities| entities.request_retention_ms != 0 || entities.max_backlog_bytes != 0)
-            || self.hooks.contains_key(hook::VALIDATE)
-            || self
-                .roles
-                .as_ref()
-                .is_some_and(|roles| !roles.priorities.is_empty())
-            || self.plan.as_ref().is_some_and(|plan| plan.gate.is_some())
-            || self
-                .guard
-                .as_ref()
-                .is_some_and(|guard| guard.has_rollout_fields())
-            || self.components.iter().any(|part| part.spec.has_rollout_fields())
-    }
-
-    /// Whether the spec or a component has a field that needs [`types::epoch::DATABASE_OPERATIONS_SINCE`], and an agent
-    /// of protocol 5.
-    pub fn has_database_fields(&self) -> bool {
-        let mut hooks = hook::OF_DATABASE_OPERATIONS.into_iter();
-        let roles = self.roles.as_ref();
-        self.launch.reloads_secrets()
-            || hooks.any(|name| self.hooks.contains_key(name))
-            || roles.is_some_and(|roles| roles.position_survives_restart)
-            || self.data_version != 0
-            || self.drill_every() != 0
-            || self.drill.is_some()
-            || self.components.iter().any(|part| part.spec.has_database_fields())
-    }
-
-    /// Whether the spec or a component has a field that needs [`types::epoch::APPLICATIONS_SINCE`].
-    pub(crate) fn has_application_fields(&self) -> bool {
-        (self.task.is_some() || !self.before_update.is_empty())
-            || self.entities.is_some_and(|entities| entities.quota_bytes != 0)
-            || (self.launch.has_container_options() || self.launch.resolved_image.is_some())
-            || (!self.traffic.host_names.is_empty() || !self.traffic.certificate.is_empty())
-            || self
-                .components
-                .iter()
-                .any(|part| part.spec.has_application_fields())
-    }
-
     /// The specs that have a program: those of the components, or else the service's own.
     pub fn programs(&self) -> impl Iterator<Item = &Spec> + Clone {
         let components = self.components.iter().map(|component| &component.spec);
         components.chain(self.components.is_empty().then_some(self))
-    }
-
-    /// Whether the spec or a component has an `[entities]` table, which needs [`types::epoch::ENTITIES_SINCE`].
-    pub(crate) fn has_entities(&self) -> bool {
-        self.entities.is_some() || self.components.iter().any(|part| part.spec.has_entities())
     }
 
     /// Whether each of the service's sites has its own range of ordinals.
@@ -306,14 +218,6 @@ impl Launch {
         self.secrets.is_empty() == old.secrets.is_empty()
             && has_mount(self) == has_mount(old)
             && without_reloaded(self) == without_reloaded(old)
-    }
-
-    /// Whether an agent of protocol 0 would ignore one of the settings.
-    pub fn has_newer_fields(&self) -> bool {
-        let probe = self.probe.as_ref();
-        (self.setup.is_some() || self.limits.is_some() || !self.devices.is_empty())
-            || (!self.stop_signal.is_empty() || !self.user.is_empty())
-            || probe.is_some_and(|probe| probe.http_options.is_some())
     }
 }
 

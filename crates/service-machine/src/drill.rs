@@ -1,4 +1,4 @@
-//! Restore drills. They require [`types::epoch::DATABASE_OPERATIONS_SINCE`]. See docs/design/recipes.md.
+//! Restore drills. See docs/design/recipes.md.
 //!
 //! A drill is an operation of the service whose backup it tests. It restores into a temporary service, which carries a
 //! [`Drill`] that no user can set. Only a service with that mark deletes itself, once the operation has ended.

@@ -9,6 +9,7 @@ use machine::outcome::CommandResult;
 use machine::record::Space;
 use machine::{Machine, View, ViewError};
 use prost::Message;
+use types::epoch::CLUSTER_VERSION_OLDEST;
 
 use crate::command::{Change, ServiceCommand};
 
@@ -39,7 +40,7 @@ impl Extension for Services {
 impl ExtensionCommand for ServiceCommand {
     fn properties(&self) -> Properties {
         Properties {
-            min_cluster_version: self.min_cluster_version(),
+            min_cluster_version: CLUSTER_VERSION_OLDEST,
             is_urgent: false,
             is_idempotent: self.is_repeatable(),
             // The other commands are small, and the service's owner needs them to keep it running.
@@ -56,11 +57,9 @@ impl ExtensionCommand for ServiceCommand {
 mod tests {
     use machine::command::Body;
     use machine::testing::{SPACE, command};
-    use machine::{ApplyError, Batch, Command, LogPosition, MemView};
-    use types::ClusterVersion;
+    use machine::{ApplyError, Batch, LogPosition, MemView};
 
     use super::*;
-    use crate::command::Restart;
 
     #[test]
     fn unknown_and_malformed_commands_stop_the_replica() {
@@ -75,18 +74,6 @@ mod tests {
             assert_eq!(MACHINE.properties(&batch.commands[0]), None);
             let applied = MACHINE.apply(&MemView::default(), LogPosition::default(), &batch);
             assert!(matches!(applied, Err(ApplyError::Unsupported(_))), "{applied:?}");
-        }
-    }
-
-    #[test]
-    fn a_session_needs_a_later_cluster_version() {
-        for (client_id, since) in [(0, 5), (7, 9)] {
-            let restart = Command {
-                client_id,
-                ..command(SPACE, Change::Restart(Restart::default()).into())
-            };
-            let properties = MACHINE.properties(&restart).unwrap();
-            assert_eq!(properties.min_cluster_version, ClusterVersion(since));
         }
     }
 }

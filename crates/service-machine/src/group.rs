@@ -309,25 +309,6 @@ pub struct PrimaryChange {
 }
 
 impl Group {
-    /// Whether it has a field that needs [`types::epoch::DATABASE_OPERATIONS_SINCE`].
-    pub(crate) fn has_database_fields(&self) -> bool {
-        let mut members = self.replication.members.iter();
-        self.data_version != 0 || self.upgrade.is_some() || members.any(|member| member.restart.is_some())
-    }
-
-    /// Whether it has a field that needs [`types::epoch::ROLLOUTS_SINCE`], outside its status.
-    pub(crate) fn has_rollout_fields(&self) -> bool {
-        let replication = &self.replication;
-        replication.checks_primary
-            || replication.relays
-            || replication
-                .members
-                .iter()
-                .any(|member| member.tail != 0 || member.diverged)
-            || self.validated != 0
-            || self.task.as_ref().is_some_and(|task| task.version != 0)
-    }
-
     /// Whether the group has roles but no serving primary, so that it is unknown which member has the latest
     /// writes. `spec` is that of its component.
     pub fn lacks_primary(&self, spec: &super::Spec) -> bool {

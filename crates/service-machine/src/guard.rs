@@ -244,10 +244,4 @@ impl Instance {
             Provisioning | Starting | Ready | NotReady | Draining | Terminating
         )
     }
-
-    /// Whether the record has a field that controllers before [`types::epoch::SITES_SINCE`] would drop.
-    pub fn has_site_fields(&self) -> bool {
-        let texts = [&self.site, &self.placement_reason, &self.node];
-        self.permit.is_some() || self.destination != 0 || texts.iter().any(|text| !text.is_empty())
-    }
 }

@@ -86,12 +86,6 @@ impl Instance {
         self.completed_hooks.iter().any(|completed| completed == hook)
     }
 
-    /// Whether the record has a field that controllers before [`types::epoch::VOLUMES_SINCE`] would drop.
-    pub fn has_newer_fields(&self) -> bool {
-        (self.volume != 0 || self.pinned || self.moving || self.shard != 0)
-            || (!self.component.is_empty() || !self.role.is_empty() || !self.completed_hooks.is_empty())
-    }
-
     /// The instance's endpoint, or `None` if load balancers should not see it. `status` and `spec` are
     /// those of its group, if it has one.
     pub fn endpoint(&self, status: &Status, spec: &Spec) -> Option<Endpoint> {

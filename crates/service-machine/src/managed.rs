@@ -1,4 +1,4 @@
-//! Services that a Kubernetes resource manages. They require [`types::epoch::MANAGED_SERVICES_SINCE`].
+//! Services that a Kubernetes resource manages.
 //!
 //! An operator sees the same resource many times, may run twice, and may restart with newer recipes. So the service records
 //! which generation it last took, in the same command as the version.

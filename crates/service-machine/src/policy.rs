@@ -1,5 +1,5 @@
 //! The parts of a spec that concern sites, Kubernetes, change plans and the guard. They match
-//! `proto/holdfast/v1/policies.proto` tag for tag, and require [`types::epoch::SITES_SINCE`].
+//! `proto/holdfast/v1/policies.proto` tag for tag.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +95,7 @@ pub struct PlanRules {
     /// How many instances may be disrupted concurrently.
     #[prost(message, optional, tag = "3")]
     pub concurrency: Option<Budgets>,
-    /// What every wave must show in the load balancers' reports. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    /// What every wave must show in the load balancers' reports.
     #[prost(message, optional, tag = "4")]
     pub gate: Option<TrafficGate>,
 }

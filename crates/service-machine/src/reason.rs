@@ -1,5 +1,5 @@
 //! Why a service is not converging, and why an instance was stopped. Code decides on these types; the texts that are
-//! stored beside them are for people. The fields that hold them require [`types::epoch::ROLLOUTS_SINCE`].
+//! stored beside them are for people.
 
 use crate::Instance;
 
@@ -7,7 +7,7 @@ use crate::Instance;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum ReasonKind {
-    /// There is no reason, or the cluster is below version 14.
+    /// There is no reason, or the record is of format 8 or 13.
     Unspecified = 0,
     /// A wave or a canary is waiting for an approval.
     Approval = 1,

@@ -1,4 +1,4 @@
-//! References to secrets. They require [`types::epoch::AUTH_SINCE`].
+//! References to secrets.
 //!
 //! A spec holds only the name and the version of a secret. A rotation is therefore an ordinary new version of the
 //! service, with its update policy, its history and its rollback.

@@ -1,4 +1,4 @@
-//! Tasks: services whose instances are meant to exit. They require [`types::epoch::APPLICATIONS_SINCE`]. See
+//! Tasks: services whose instances are meant to exit. See
 //! docs/design/tasks.md.
 //!
 //! A run is an [`Operation`] of its task, whose data is a [`Run`]. Each attempt is an instance of its own.

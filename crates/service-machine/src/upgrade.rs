@@ -1,5 +1,4 @@
-//! The record of an upgrade of a group's data. It requires [`types::epoch::DATABASE_OPERATIONS_SINCE`], and
-//! docs/design/recipes.md explains its steps.
+//! The record of an upgrade of a group's data. docs/design/recipes.md explains its steps.
 
 /// One attempt to bring a group's data to its component's [`super::Spec::data_version`].
 #[derive(Clone, PartialEq, prost::Message)]

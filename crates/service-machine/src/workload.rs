@@ -1,5 +1,4 @@
-//! The optional parts of a spec. They match `proto/holdfast/v1/workloads.proto` tag for tag, and require
-//! [`types::epoch::VOLUMES_SINCE`].
+//! The optional parts of a spec. They match `proto/holdfast/v1/workloads.proto` tag for tag.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +41,7 @@ pub mod hook {
     pub const LOAD: &str = "load";
     /// Makes the instance read its changed files.
     pub const RECONFIGURE: &str = "reconfigure";
-    /// Checks a version before any instance gets it. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    /// Checks a version before any instance gets it.
     pub const VALIDATE: &str = "validate";
     /// Runs before the instance is permanently removed.
     pub const PRE_TERMINATE: &str = "pre_terminate";
@@ -54,9 +53,6 @@ pub mod hook {
     pub const UPGRADE_CHECK: &str = "upgrade_check";
     /// Makes an upgraded copy of the fenced primary's data.
     pub const UPGRADE: &str = "upgrade";
-
-    /// The hooks that require [`types::epoch::DATABASE_OPERATIONS_SINCE`].
-    pub const OF_DATABASE_OPERATIONS: [&str; 4] = [METRICS, CHECK, UPGRADE_CHECK, UPGRADE];
 
     /// The hooks that may copy all of an instance's data, and therefore have a long default timeout.
     pub const MOVING_DATA: [&str; 11] = [
@@ -118,7 +114,7 @@ pub struct Setup {
     pub timeout_ms: u64,
 }
 
-/// A file that the agent fetches, verifies and caches. Requires [`types::epoch::ROLLOUTS_SINCE`].
+/// A file that the agent fetches, verifies and caches.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Artifact {
     /// An `http://`, `https://`, `s3://` or `file://` URL.
@@ -132,7 +128,7 @@ pub struct Artifact {
     pub unpack: bool,
 }
 
-/// Lets an instance run only under a lease. Requires [`types::epoch::ROLLOUTS_SINCE`].
+/// Lets an instance run only under a lease.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct OnDisconnect {
     /// The length of the lease, in milliseconds.
@@ -248,7 +244,7 @@ pub struct Roles {
     /// 2,000.
     #[prost(uint64, tag = "6")]
     pub failover_after_ms: u64,
-    /// Which instances are preferred as the primary. Requires [`types::epoch::ROLLOUTS_SINCE`].
+    /// Which instances are preferred as the primary.
     #[prost(message, repeated, tag = "7")]
     pub priorities: Vec<FailoverPriority>,
     /// Whether a replica that was fenced and restarted reports the position that it had.
@@ -284,7 +280,7 @@ impl Roles {
     }
 }
 
-/// The recipe from which a component was expanded. Requires [`types::epoch::ROLLOUTS_SINCE`].
+/// The recipe from which a component was expanded.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RecipeOrigin {
     #[prost(string, tag = "1")]
@@ -293,7 +289,7 @@ pub struct RecipeOrigin {
     pub version: u32,
 }
 
-/// Continuous archiving. Requires [`types::epoch::ROLLOUTS_SINCE`].
+/// Continuous archiving.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct ArchivePolicy {
     /// How far back a restore can go, in milliseconds.

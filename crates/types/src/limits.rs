@@ -297,14 +297,10 @@ pub const HOST_FAILURE_TTL_MS: u64 = 60 * 60 * 1000;
 pub const SERVICE_INSTANCES: u32 = 4096;
 /// Maximum number of instances of a service with components, over all its groups.
 pub const COMPONENT_INSTANCES: u32 = 131_072;
-/// Maximum number of instances of a service with components below cluster version 15.
-pub const OLDER_COMPONENT_INSTANCES: u32 = 16_384;
 /// Maximum number of components of a service.
 pub const COMPONENTS: usize = 32;
 /// Maximum number of shards of a component.
 pub const SHARDS: u32 = 32_768;
-/// Maximum number of shards of a component below cluster version 15.
-pub const OLDER_SHARDS: u32 = 4096;
 /// Maximum number of instances of one shard.
 pub const GROUP_INSTANCES: u32 = 256;
 /// Maximum number of TCP listeners of a service, counting one per shard.

@@ -215,14 +215,12 @@ pub(super) fn unbind(policy: &Policy, binding: &Binding) -> Decision {
     Ok(changes.with_delete(Class::Binding.key(0, &binding.name())))
 }
 
-/// Adds a token, and removes the records of those that expired long ago. Without `has_own_roles`, as while older nodes
-/// run, its role is bound to its name.
+/// Adds a token, and removes the records of those that expired long ago.
 pub(super) fn create_token(
     policy: &Policy,
     request: &v1::CreateTokenRequest,
     id: &str,
     token: &Token,
-    has_own_roles: bool,
 ) -> Decision {
     check_name("token", &request.name)?;
     if request.ttl_ms > limits::TOKEN_TTL_MS {
@@ -252,12 +250,10 @@ pub(super) fn create_token(
                 .into_iter()
                 .flat_map(|old| old.roles.clone()),
         );
-    } else if has_own_roles {
+    } else {
         check_binding(policy, &binding)?;
         changes = move_roles_to_tokens(policy, &token.name);
         roles.push(binding);
-    } else if find_binding(policy, &binding).is_none() {
-        changes = bind(policy, &binding)?;
     }
     let cutoff = token.created_wall_ms.saturating_sub(EXPIRED_TOKEN_RETENTION_MS);
     for (old_id, old) in policy

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use types::PartitionId;
 use types::limits::CLOCK_SKEW_MS;
 
-use super::{Archiver, FOLLOWER_DELAY, is_supported};
+use super::{Archiver, FOLLOWER_DELAY};
 use crate::quorum::without_quorum;
 use crate::restore::owners;
 use crate::snapshotter::{decode_map, sets};
@@ -72,7 +72,7 @@ pub(super) async fn run(core: Arc<Core>, archiver: Arc<Archiver>) {
     let mut checker = None;
     loop {
         sleep(archiver.interval).await;
-        if archiver.is_coordinator(&core) && is_supported(&core) {
+        if archiver.is_coordinator(&core) {
             let checker = checker.get_or_insert_with(|| Checker {
                 known: Default::default(),
                 lost: BTreeSet::new(),

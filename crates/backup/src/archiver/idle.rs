@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use types::limits::CLOCK_SKEW_MS;
 use types::{NodeId, PartitionId};
 
-use super::{Archiver, FOLLOWER_DELAY, shares_marks};
+use super::{Archiver, FOLLOWER_DELAY};
 use crate::restore::owners;
 
 /// A partition had committed nothing after `mark.index` at `at`.
@@ -82,9 +82,6 @@ async fn confirm(core: Arc<Core>, partition: PartitionId) -> Option<Confirmation
 impl Marker {
     /// The partitions that this node should mark now, if they are idle.
     fn due(&self) -> BTreeSet<PartitionId> {
-        if !shares_marks(&self.core) {
-            return BTreeSet::new();
-        }
         let is_coordinator = self.archiver.is_coordinator(&self.core);
         let mut due = owners(&self.core.map());
         due.retain(|partition| {

@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use node::Core;
 use proto::peer::NodeReport;
-use types::epoch::LOG_ARCHIVE_SINCE;
 use types::{NodeId, PartitionId};
 
+use super::Archiver;
 use super::upload::GAP_DELAY;
-use super::{Archiver, is_supported};
 
 /// Number of intervals of lag from which it is reported, and the least such lag.
 const REPORTED_LAG: u32 = 6;
@@ -55,11 +54,6 @@ pub(crate) fn cluster_notices(reports: &Reports) -> Vec<String> {
 
 impl Archiver {
     pub(super) fn lag_problem(&self, core: &Core, reports: &Reports) -> Option<String> {
-        if !is_supported(core) {
-            return Some(format!(
-                "the log archive needs cluster version {LOG_ARCHIVE_SINCE}; upgrade all nodes"
-            ));
-        }
         let mut lags = self.reported_lags(core);
         lags.retain(|(partition, _)| !self.is_starting(core, reports, *partition));
         let (partition, lag) = lags.iter().max_by_key(|(_, lag)| *lag)?;
@@ -73,8 +67,7 @@ impl Archiver {
     pub(super) fn lag_notice(&self, core: &Core, reports: &Reports) -> Option<String> {
         let mut lags = self.reported_lags(core);
         lags.retain(|(partition, _)| self.is_starting(core, reports, *partition));
-        (is_supported(core) && !lags.is_empty())
-            .then(|| format!("the log archive does not include {} partitions yet", lags.len()))
+        (!lags.is_empty()).then(|| format!("the log archive does not include {} partitions yet", lags.len()))
     }
 
     fn reported_lag(&self) -> Duration {

@@ -101,20 +101,12 @@ async fn serve_upload(
     let first = requests.message().await?.unwrap_or_default();
     let response = |granted, stored| v1::UploadBackupResponse { granted, stored };
     if let Some(file) = first.archive_file {
-        backups
-            .snapshotter()?
-            .check_version(&backups.core)
-            .map_err(repository_status)?;
         archive::upload(&backups, &call, file, requests, &responses).await?;
         return send(&responses, response(false, true)).await;
     }
     let first = first.part.unwrap_or_default();
     let (name, part) = parse_part(&first)?;
     authorize::check(&backups, &call, Verb::Write, &name, &part).await?;
-    backups
-        .snapshotter()?
-        .check_version(&backups.core)
-        .map_err(repository_status)?;
     let Some(operation) = backups.running_operation(&name).await? else {
         return Err(Status::failed_precondition(format!(
             "backup {name} is not in progress"

@@ -11,7 +11,6 @@ use node::Core;
 use planner::{ObservedCluster, ObservedSnapshots};
 use proto::peer::{NodeReport, ReplicaReport, SnapshotReport};
 use tokio::time::Instant;
-use types::epoch::PARTIAL_SETS_SINCE;
 use types::{NamespaceId, NodeId, PartitionId, Slot};
 
 /// How long a node may miss reports, or omit an assigned attempt from them, before that counts as a failure.
@@ -92,9 +91,7 @@ impl Observer {
         );
 
         // A replica that has lost its quorum may still claim to lead, and its state may be stale.
-        if map.version() >= PARTIAL_SETS_SINCE {
-            self.reports = without_stale_leaders(std::mem::take(&mut self.reports));
-        }
+        self.reports = without_stale_leaders(std::mem::take(&mut self.reports));
         self.nodes = observed_cluster(&self.reports);
         let partitions = map.partitions.iter().map(|partition| PartitionId(partition.id));
         let leaderless = partitions.filter(|id| !self.nodes.partitions.contains_key(id));

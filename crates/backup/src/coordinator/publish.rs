@@ -31,7 +31,6 @@ use node::Core;
 use repository::{Cause, SetIntent, SetManifest, SetMember, SnapshotId};
 use tokio::time::timeout;
 use types::PartitionId;
-use types::epoch::EARLY_SET_INTENTS_SINCE;
 
 use crate::snapshotter::{Snapshotter, encode_map};
 
@@ -41,10 +40,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const EARLY_INTENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the running jobs that get an early intent: those requested manually, since a user is waiting.
-pub(super) fn early_intent_jobs(jobs: &[Job], cluster_version: u32) -> impl Iterator<Item = u64> {
-    let supported = cluster_version >= EARLY_SET_INTENTS_SINCE.0;
-    let is_eligible = move |job: &&Job| {
-        supported && job.with_set && job.state() == JobState::Running && job.cause() == records::Cause::Manual
+pub(super) fn early_intent_jobs(jobs: &[Job]) -> impl Iterator<Item = u64> {
+    let is_eligible = |job: &&Job| {
+        job.with_set && job.state() == JobState::Running && job.cause() == records::Cause::Manual
     };
     jobs.iter().filter(is_eligible).map(|job| job.id)
 }
@@ -188,9 +186,8 @@ mod tests {
 
     use super::*;
 
-    /// A sweep by an older build would delete the snapshots that an early intent covers.
     #[test]
-    fn early_intents_need_manual_job_and_cluster_version() {
+    fn early_intents_need_manual_job() {
         let jobs = [
             (1, JobState::Running, records::Cause::Manual, true),
             (2, JobState::Running, records::Cause::Manual, false),
@@ -204,8 +201,7 @@ mod tests {
             with_set,
             ..Job::default()
         });
-        assert_eq!(early_intent_jobs(&jobs, 7).collect::<Vec<_>>(), [1]);
-        assert_eq!(early_intent_jobs(&jobs, 6).count(), 0);
+        assert_eq!(early_intent_jobs(&jobs).collect::<Vec<_>>(), [1]);
     }
 
     #[test]

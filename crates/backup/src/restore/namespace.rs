@@ -228,11 +228,10 @@ impl FetchedNamespace {
     pub(crate) async fn next_import(
         self,
         previous: Import,
-        version: types::ClusterVersion,
         blocking: Blocking,
     ) -> io::Result<(FetchedNamespace, Import)> {
         let read = move || {
-            let step = entity::read::export(view(&self.records), self.space, Some(&previous), version);
+            let step = entity::read::export(view(&self.records), self.space, Some(&previous));
             Ok((self, step.map_err(io::Error::other)?))
         };
         blocking.run(read).await.flatten()

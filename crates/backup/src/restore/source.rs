@@ -13,7 +13,7 @@ use machine::record::Space;
 use machine::record::meta::{ClusterMap, Namespace, service_of};
 use repository::{Cause, Error, Keys, Manifest, Repository, SetManifest, SnapshotId};
 use serde::Serialize;
-use types::epoch::AUTH_SINCE;
+use types::ClusterVersion;
 use types::{ClusterId, NamespaceId, PartitionId, Slot, SnapshotSetId, limits};
 
 use self::choose::{ChosenSet, choose, choose_cluster, partial_error};
@@ -298,6 +298,8 @@ impl RestoreSource {
 
     /// Whether the meta partition can have access control entries.
     pub(super) fn has_access_control(&self) -> bool {
+        // Format 8 has none.
+        const AUTH_SINCE: ClusterVersion = ClusterVersion(10);
         self.map().version() >= AUTH_SINCE
     }
 

@@ -11,7 +11,6 @@ use node::{Core, ServerError};
 use proto::v1;
 use proto::v1::import_namespace_request::Step;
 use tonic::Status;
-use types::epoch::IMPORT_SINCE;
 
 use super::restore::{create_target, propose_step};
 use super::{Service, refusal};
@@ -36,7 +35,6 @@ pub(super) async fn step(
     let core = service.core();
     let namespace = request.namespace.clone();
     core.read_map().await?;
-    access::check_version(core, &entries)?;
     // This reserves the target. The client sends no further step unless the users have been written too.
     let token = request.token;
     let response = propose(service, request).await?;
@@ -80,7 +78,7 @@ async fn propose(
     let core = service.core();
     let space = match step {
         RestoreStep::Import(_) => {
-            check_version(core).await?;
+            core.read_map().await?;
             create_target(service, &namespace, None).await?
         }
         _ => core.find_key_space(&namespace).await?,
@@ -118,19 +116,6 @@ async fn propose(
         keys: stats.keys,
         leases: stats.leases,
     })
-}
-
-/// Fails before the namespace is created if some node could not apply an import.
-async fn check_version(core: &Core) -> Result<(), ServerError> {
-    core.read_map().await?;
-    let version = core.map().version();
-    if version < IMPORT_SINCE {
-        let text = format!(
-            "an import requires cluster version {IMPORT_SINCE}, but it is {version}; upgrade all nodes"
-        );
-        return Err(refusal(RefusalKind::Stale, text));
-    }
-    Ok(())
 }
 
 fn from_api(step: Step) -> RestoreStep {

@@ -285,7 +285,6 @@ impl RestoreCall {
         if let Some((namespace, name)) = service_of(&self.request.new_name) {
             return self.create(fetched, namespace.to_owned(), name.to_owned()).await;
         }
-        access::check_version(self.service.core(), &fetched.access)?;
         self.progress.keys = fetched.metadata().keys;
         "filling".clone_into(&mut self.progress.state);
         let space = create_target(&self.service, &self.request.new_name, fetched.settings).await?;
@@ -317,12 +316,7 @@ impl RestoreCall {
             // An empty first step precedes the service, so that no member can join before the last.
             let space = create_target(&self.service, &self.request.new_name, None).await?;
             let first = EntityChange::Import(Import::default());
-            propose_with_retry(
-                self.service.core(),
-                &space,
-                first.at(self.service.core().map().version()),
-            )
-            .await?;
+            propose_with_retry(self.service.core(), &space, first.into()).await?;
             next = Stage::Import(Box::new(fetched), space, Import::default());
             state = "filling";
         }
@@ -339,12 +333,11 @@ impl RestoreCall {
         previous: Import,
     ) -> Result<Stage, Status> {
         let core = self.service.core();
-        let version = core.map().version();
         let reading = self
             .snapshotter
-            .spawn(fetched.next_import(previous, version, core.env().blocking));
+            .spawn(fetched.next_import(previous, core.env().blocking));
         let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
-        propose_with_retry(core, &space, EntityChange::Import(step.clone()).at(version)).await?;
+        propose_with_retry(core, &space, EntityChange::Import(step.clone()).into()).await?;
         self.progress.keys_restored += step.entities.len() as u64;
         if !step.is_last {
             return Ok(Stage::Import(Box::new(fetched), space, step));

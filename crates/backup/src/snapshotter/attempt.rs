@@ -18,7 +18,6 @@ use storage::{Checkpoint, PartitionStore};
 use telemetry::Span;
 use types::PartitionId;
 use types::Slot;
-use types::epoch::SNAPSHOT_IMAGES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::SNAPSHOT_TEXT_BYTES;
 
@@ -94,7 +93,6 @@ async fn publish(
     };
     let repository_failure =
         |error: Error| failed(failure_cause(&error.cause), error.summary(SNAPSHOT_TEXT_BYTES));
-    snapshotter.check_version(&core).map_err(repository_failure)?;
     // Open the repository first, so that nothing is frozen if it is unavailable.
     let repository = snapshotter.checked_repository().await;
     let repository = repository.map_err(repository_failure)?;
@@ -204,25 +202,12 @@ async fn freeze_and_verify(
     duty_cycle.run(blocking, check).await.flatten()
 }
 
-/// Copies the state. A state of up to `inline_bytes` is captured as an in-memory image: it is inlined in the
-/// manifest and uploaded in full each time, so checkpoint files would gain nothing. Blocks.
-fn copy_state(
-    store: &dyn PartitionStore,
-    cluster_version: u32,
-    inline_bytes: u64,
-) -> io::Result<Arc<dyn Checkpoint>> {
-    if cluster_version >= SNAPSHOT_IMAGES_SINCE.0 {
-        store.capture(inline_bytes)
-    } else {
-        store.checkpoint()
-    }
-}
-
 /// Copies the replica's state and builds the manifest, without its file list. Blocks.
 fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result<Frozen> {
     let map = core.map();
     let cluster = map.cluster.clone().unwrap_or_default();
-    let checkpoint = copy_state(replica.store().as_ref(), cluster.version, inline_bytes)?;
+    // A small state is inlined in the manifest and uploaded in full each time, so checkpoint files would gain nothing.
+    let checkpoint = replica.store().capture(inline_bytes)?;
     let applied = checkpoint.applied();
     let (log_id, _) = raft::convert::decode_applied(&applied).map_err(io::Error::other)?;
     let log_id = raft::convert::log_id_to_proto(&log_id);

@@ -6,7 +6,6 @@ use machine::record::state;
 use machine::{View, ViewError};
 use repository::Manifest;
 use storage::{Checkpoint, IncomingCheckpoint};
-use types::epoch::SNAPSHOT_HASH_CHECK_SINCE;
 
 /// Recomputes the state hash from every record of a copy that is about to be published. Fails with
 /// `InvalidData` if it differs from the stored hash, in which case another replica should be used. Blocks.
@@ -17,25 +16,17 @@ pub(super) fn verify_checkpoint(checkpoint: &dyn Checkpoint) -> io::Result<()> {
 /// Opens a downloaded snapshot, checks it against the manifest and recomputes the state hash from every
 /// record. Fails with `InvalidData` on a mismatch. Blocks.
 pub(crate) fn verify_download(incoming: &mut dyn IncomingCheckpoint, manifest: &Manifest) -> io::Result<()> {
-    check_manifest(incoming, manifest)?;
+    verify_for_restore(incoming, manifest)?;
     let view = incoming.view()?;
     check_state_hash(&*view, state::recompute(&*view))
 }
 
-/// Like [`verify_download`], but does not recompute the state hash if that was done before publishing. The
-/// file hashes already prove that the records have not changed since.
+/// Like [`verify_download`], but does not recompute the state hash. That was done before publishing, and the file
+/// hashes prove that the records have not changed since.
 pub(crate) fn verify_for_restore(
     incoming: &mut dyn IncomingCheckpoint,
     manifest: &Manifest,
 ) -> io::Result<()> {
-    if manifest.cluster_version >= SNAPSHOT_HASH_CHECK_SINCE.0 {
-        check_manifest(incoming, manifest)
-    } else {
-        verify_download(incoming, manifest)
-    }
-}
-
-fn check_manifest(incoming: &mut dyn IncomingCheckpoint, manifest: &Manifest) -> io::Result<()> {
     let applied = incoming.open()?;
     if (&applied.log_id, &applied.membership) != (&manifest.log_id, &manifest.membership) {
         return mismatch("log id or membership does not match the manifest");

@@ -13,7 +13,6 @@ use node::meta::allocated;
 use node::{Core, ServerError};
 use proto::peer::NodeReport;
 use proto::v1;
-use types::epoch::PARTITION_RECOVERY_SINCE;
 use types::{ClusterVersion, NodeId, PartitionId};
 
 use crate::{LeaderMove, balance_once};
@@ -186,33 +185,13 @@ pub(super) fn failed_precondition(text: String) -> ServerError {
     })
 }
 
-/// Refreshes the map, and fails with `refusal` unless the cluster is at least at version `since`.
-pub(super) async fn require_version(
-    core: &Core,
-    since: ClusterVersion,
-    refusal: &str,
-) -> Result<(), ServerError> {
-    core.read_map().await?;
-    if core.map().version() < since {
-        return Err(failed_precondition(format!(
-            "{refusal} until all nodes are upgraded"
-        )));
-    }
-    Ok(())
-}
-
 /// Implements `Cluster.RemoveDestroyedNode`.
 pub(super) async fn remove_destroyed_node(
     meta: &MetaWriter,
     request: v1::NodeRequest,
 ) -> Result<v1::NodeResponse, ServerError> {
     let core = &meta.core;
-    require_version(
-        core,
-        PARTITION_RECOVERY_SINCE,
-        "a node that holds replicas cannot be removed",
-    )
-    .await?;
+    core.read_map().await?;
     let node = request.node;
     let reports = core.collect_reports(&[PartitionId::META.0], false).await;
     let is_member = core.map().members().any(|member| member.id == node);

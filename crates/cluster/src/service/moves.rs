@@ -67,13 +67,8 @@ pub(super) async fn set_automatic(
     meta: &MetaWriter,
     request: v1::SetAutoPartitioningRequest,
 ) -> Result<(), ServerError> {
-    check_version(&meta.core).await?;
     let change = move_change(MoveChange::SetAutomatic(request.enabled));
     meta.change(change, request.session).await.map(drop)
-}
-
-async fn check_version(core: &Core) -> Result<(), ServerError> {
-    require_version(core, types::epoch::SLOT_MOVES_SINCE, "slots cannot move").await
 }
 
 /// Implements `Cluster.ListSlotMoves`.
@@ -156,7 +151,7 @@ fn check_data_partition(map: &ClusterMap, id: u32) -> Result<PartitionId, Server
 
 async fn plan(core: &Core, operation: Option<Operation>) -> Result<SlotMove, ServerError> {
     let operation = operation.ok_or_else(|| invalid("the request has no operation"))?;
-    check_version(core).await?;
+    core.read_map().await?;
     let map = core.map();
     let (source, target) = match &operation {
         Operation::Split(split) => (check_data_partition(&map, split.partition)?, None),

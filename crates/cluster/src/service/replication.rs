@@ -4,7 +4,6 @@ use machine::record::meta::{Change, ClusterMap, Replication};
 use node::{Core, MetaWriter, ServerError};
 use planner::zones::VoterTargets;
 use proto::v1;
-use types::epoch::ZONES_SINCE;
 
 use super::change::require_version;
 
@@ -29,7 +28,7 @@ pub(super) async fn set(
     meta: &MetaWriter,
     request: v1::SetReplicationRequest,
 ) -> Result<v1::Replication, ServerError> {
-    require_version(&meta.core, ZONES_SINCE, "replication cannot be changed").await?;
+    meta.core.read_map().await?;
     let change = Change::SetReplication(Replication {
         voters: request.voters,
         replace_after_ms: request.replace_after_ms,

@@ -6,7 +6,6 @@ mod signals;
 mod supervision;
 
 use types::entity::*;
-use types::epoch::{CLUSTER_VERSION, ENTITIES_SINCE, JOURNALS_SINCE, SIGNALS_SINCE};
 
 use crate::*;
 use machine::command::{Body, CompactStep, NamespaceSettings};
@@ -25,12 +24,6 @@ const MACHINE: machine::Machine = machine::Machine {
 
 /// A replica with an application, whose only shard member 1 owns at epoch 1.
 struct App(Replica);
-
-impl From<EntityChange> for Body {
-    fn from(change: EntityChange) -> Body {
-        change.at(CLUSTER_VERSION)
-    }
-}
 
 fn heartbeat(id: u64, stream: u64) -> Body {
     let member = Member {
@@ -202,7 +195,7 @@ impl App {
         target.0.execute(apply(Some(EntityOptions::default())));
         let mut previous = None;
         while previous.as_ref().is_none_or(|step: &Import| !step.is_last) {
-            let step = read::export(&self.0.view, SPACE, previous.as_ref(), CLUSTER_VERSION).expect("memory");
+            let step = read::export(&self.0.view, SPACE, previous.as_ref()).expect("memory");
             assert_eq!(target.0.refusal(EntityChange::Import(step.clone()).into()), None);
             previous = Some(step);
         }
@@ -372,30 +365,6 @@ fn removing_the_table_refuses_members_and_keeps_the_state() {
 }
 
 #[test]
-fn entities_require_their_cluster_version() {
-    let required = |body| {
-        MACHINE
-            .properties(&machine::testing::command(SPACE, body))
-            .unwrap()
-            .min_cluster_version
-    };
-    let heartbeat = |has_signals| {
-        let member = Member {
-            has_signals,
-            ..Member::default()
-        };
-        EntityChange::Heartbeat(Heartbeat {
-            member,
-            ..Heartbeat::default()
-        })
-    };
-    assert_eq!(required(apply(Some(EntityOptions::default()))), ENTITIES_SINCE);
-    assert_eq!(required(heartbeat(false).at(JOURNALS_SINCE)), ENTITIES_SINCE);
-    assert_eq!(required(heartbeat(true).at(JOURNALS_SINCE)), SIGNALS_SINCE);
-    assert_eq!(required(heartbeat(false).into()), SIGNALS_SINCE);
-}
-
-#[test]
 fn a_restore_remembers_requests_for_their_retention() {
     let mut source = App::new();
     source.configure(EntityOptions {
@@ -498,7 +467,7 @@ fn import_copies_entities_and_keeps_the_time_until_a_timer() {
         ..Replica::new(MACHINE)
     });
     target.0.execute(apply(Some(EntityOptions::default())));
-    let mut step = read::export(&source.0.view, SPACE, None, CLUSTER_VERSION).expect("memory");
+    let mut step = read::export(&source.0.view, SPACE, None).expect("memory");
     let first = EntityChange::Import(step.clone());
     loop {
         assert_eq!(target.0.refusal(EntityChange::Import(step.clone()).into()), None);
@@ -506,7 +475,7 @@ fn import_copies_entities_and_keeps_the_time_until_a_timer() {
             break;
         }
         assert_eq!(target.0.refusal(heartbeat(1, 1)), Some(RefusalKind::Restoring));
-        step = read::export(&source.0.view, SPACE, Some(&step), CLUSTER_VERSION).expect("memory");
+        step = read::export(&source.0.view, SPACE, Some(&step)).expect("memory");
     }
     assert_eq!(target.0.refusal(first.clone().into()), None);
     assert_eq!(target.0.refusal(heartbeat(1, 1)), None);

@@ -6,7 +6,6 @@ use types::injected_bug::{self, InjectedBug};
 use types::{Slot, limits};
 
 use super::{range, transfer};
-use crate::command::{BOUNDED_RANGES_FORMAT, SAMPLED_RETENTION_FORMAT};
 use crate::outcome::{Effect, Events, Outcome, Refusal, Reply};
 use crate::overlay::Overlay;
 use crate::record::key::{self, Kind};
@@ -15,6 +14,7 @@ use crate::record::ownership::{self, Ownership, Tenure};
 use crate::record::slot_set::SlotSet;
 use crate::record::state::{self, State};
 use crate::record::{Space, encode};
+use crate::replay::{BOUNDED_RANGES_FORMAT, SAMPLED_RETENTION_FORMAT};
 use crate::view::{View, ViewError};
 
 /// A key space's metadata, cached for the batch and written back once at its end.

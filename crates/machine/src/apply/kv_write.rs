@@ -15,11 +15,12 @@ pub(super) use self::checks::{
 };
 use super::budget::{ByteBudget, delete_cost_bytes, kv_cost_bytes};
 use super::{CommandError, Context};
-use crate::command::{DeleteRangeRequest, KeyValue, LINKED_HISTORY_FORMAT, PutRequest, SPARSE_INDEX_FORMAT};
+use crate::command::{DeleteRangeRequest, KeyValue, PutRequest};
 use crate::outcome::{CommandResult, Deleted, Event, EventKind, Events, Put};
 use crate::record::key::{self, UserRange};
 use crate::record::kv::{self, EventPosition, KvRecord, Namespace};
 use crate::record::{Space, decode, encode, versions};
+use crate::replay::{LINKED_HISTORY_FORMAT, SPARSE_INDEX_FORMAT};
 use crate::view::{View, ViewError};
 
 /// Builds one revision. If an operation is rejected after an earlier one has written, the caller must roll

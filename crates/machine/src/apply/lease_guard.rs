@@ -96,10 +96,6 @@ mod tests {
             writable: Some(Box::new(KeyRanges::new([("a", "b"), ("c", "d")].map(range)))),
             ..command(SPACE, body)
         };
-        assert_eq!(
-            crate::testing::min_cluster_version(&command),
-            types::epoch::AUTH_SINCE
-        );
         refusal_of(&replica.reply(command).result.expect("a reply has a result"))
     }
 

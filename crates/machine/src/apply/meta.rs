@@ -5,7 +5,6 @@
 //! Do not reword the refusal messages here or in the submodules: sessions cache them, so they are replicated
 //! state (see [`mod@crate::apply`]).
 
-use types::epoch::SLOT_MAP_SINCE;
 use types::limits;
 
 use super::{CommandError, Context, refusal, refusal_with_detail};
@@ -66,6 +65,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::PutNamespace(request) => edit.put_namespace(request),
         Change::SetFrozen(request) => edit.set_frozen(request.frozen),
         Change::RaiseVersion(request) => edit.raise_version(request.version),
+        Change::Upgrade(request) => Ok(edit.set_version(request.version)),
         Change::MoveReplica(request) => edit.move_replica(request),
         Change::Noop(request) => Ok(CommandResult::Allocated(Allocated {
             id: request.token,
@@ -262,11 +262,9 @@ impl Edit<'_, '_> {
                 },
             )?;
         }
-        if request.version >= SLOT_MAP_SINCE.0 {
-            let slots = encode(&SlotMap::spread(request.partitions));
-            let slots_key = key::single(Space::PARTITION, Kind::Slots);
-            self.context.overlay.put(slots_key, slots)?;
-        }
+        let slots = encode(&SlotMap::spread(request.partitions));
+        let slots_key = key::single(Space::PARTITION, Kind::Slots);
+        self.context.overlay.put(slots_key, slots)?;
         let id = self.cluster.next_namespace;
         self.cluster.next_namespace += 1;
         let settings = Some(NamespaceSettings::default());
@@ -292,11 +290,16 @@ impl Edit<'_, '_> {
             );
             return Err(refusal_with_detail(RefusalKind::Stale, text, node.id as i64).into());
         }
+        Ok(self.set_version(version))
+    }
+
+    /// Never lowers the cluster version.
+    fn set_version(&mut self, version: u32) -> CommandResult {
         if version > self.cluster.version {
             self.cluster.version = version;
             self.changed();
         }
-        Ok(CommandResult::Empty(Empty {}))
+        CommandResult::Empty(Empty {})
     }
 
     fn set_frozen(&mut self, frozen: bool) -> Result<CommandResult, CommandError> {

@@ -1,11 +1,7 @@
 //! What a node must know about a command before it proposes it.
 
 use types::ClusterVersion;
-use types::epoch::{
-    ALARMS_SINCE, AUTH_SINCE, BATCHED_RENEWALS_SINCE, CLUSTER_VERSION_OLDEST, COVERED_LEASES_SINCE,
-    NAMESPACE_DELETE_SINCE, PARTITION_RECOVERY_SINCE, ROLLOUTS_SINCE, SERVICE_SESSIONS_SINCE, SITES_SINCE,
-    SLOT_MOVES_SINCE, ZONES_SINCE,
-};
+use types::epoch::CLUSTER_VERSION_OLDEST;
 
 use super::{Body, Command, Operation, RestoreStep, TransferStep, TxnRequest};
 use crate::extension::Machine;
@@ -31,18 +27,10 @@ impl Machine {
     /// because every replica would stop when applying it.
     pub fn properties(self, command: &Command) -> Option<Properties> {
         let decoded = self.decode(command)?;
-        let mut properties = match &decoded.extended {
+        Some(match &decoded.extended {
             Some(extended) => extended.properties(),
             None => core_properties(decoded.body),
-        };
-        let since = &mut properties.min_cluster_version;
-        if command.writable.is_some() {
-            *since = AUTH_SINCE.max(*since);
-        }
-        if command.client_id != 0 && matches!(decoded.body, Body::Service(_)) {
-            *since = SERVICE_SESSIONS_SINCE.max(*since);
-        }
-        Some(properties)
+        })
     }
 }
 
@@ -57,7 +45,7 @@ fn core_properties(body: &Body) -> Properties {
             | Body::Transfer(_)
     );
     Properties {
-        min_cluster_version: min_cluster_version(body),
+        min_cluster_version: CLUSTER_VERSION_OLDEST,
         is_urgent: is_renewal || is_cutover(body) || matches!(body, Body::LeaseExpire(_) | Body::Tick(_)),
         is_idempotent: is_renewal || is_maintenance || is_cutover(body),
         adds_data: adds_data(body),
@@ -74,46 +62,6 @@ fn is_cutover(body: &Body) -> bool {
         Body::Meta(meta) => matches!(&meta.change, Some(Change::Moves(moves))
             if matches!(moves.change, Some(MoveChange::Commit(_) | MoveChange::Abort(_)))),
         _ => false,
-    }
-}
-
-fn min_cluster_version(body: &Body) -> ClusterVersion {
-    match body {
-        Body::LeaseRenew(leases) if leases.covered => COVERED_LEASES_SINCE,
-        Body::LeaseRenew(_) => BATCHED_RENEWALS_SINCE,
-        Body::Meta(meta) => match &meta.change {
-            Some(Change::Snapshots(command)) => command.min_cluster_version(),
-            Some(Change::DeleteNamespace(_)) => NAMESPACE_DELETE_SINCE,
-            Some(Change::SetAlarm(_) | Change::PinLeader(_)) => ALARMS_SINCE,
-            Some(Change::UpdateAuth(_) | Change::Audit(_)) => AUTH_SINCE,
-            Some(Change::PutGuardPolicy(policy)) if policy.has_rollout_fields() => ROLLOUTS_SINCE,
-            Some(
-                Change::PutSite(_)
-                | Change::SetSiteDraining(_)
-                | Change::RemoveSite(_)
-                | Change::PutGuardPolicy(_)
-                | Change::DeleteGuardPolicy(_),
-            ) => SITES_SINCE,
-            Some(Change::Moves(moves)) => match moves.change {
-                Some(MoveChange::Recover(_)) => PARTITION_RECOVERY_SINCE,
-                _ => SLOT_MOVES_SINCE,
-            },
-            Some(Change::AdmitNode(node)) if !node.zone.is_empty() => ZONES_SINCE,
-            Some(
-                Change::SetZone(_)
-                | Change::SetPresence(_)
-                | Change::SetReplication(_)
-                | Change::ChangeReplicas(_),
-            ) => ZONES_SINCE,
-            Some(Change::SetAllowances(_)) => types::epoch::MANAGED_SERVICES_SINCE,
-            Some(Change::ClaimRoutes(_) | Change::AllowHostNames(_)) => types::epoch::APPLICATIONS_SINCE,
-            Some(Change::RemoveDestroyedNode(_)) => PARTITION_RECOVERY_SINCE,
-            _ => CLUSTER_VERSION_OLDEST,
-        },
-        Body::Transfer(_) => SLOT_MOVES_SINCE,
-        Body::Restore(restore) => restore.min_cluster_version(),
-        Body::NamespaceDelete(_) => NAMESPACE_DELETE_SINCE,
-        _ => CLUSTER_VERSION_OLDEST,
     }
 }
 

@@ -1,8 +1,5 @@
 //! Commands that restore a key space from a snapshot through the Raft log.
 
-use types::ClusterVersion;
-use types::epoch::{IMPORT_SINCE, NAMESPACE_RESTORE_SINCE};
-
 use crate::outcome::Empty;
 use crate::record::kv::KvRecord;
 
@@ -18,16 +15,6 @@ pub struct Restore {
     /// `None` means that this build does not know the step's kind.
     #[prost(oneof = "RestoreStep", tags = "3, 4, 5, 6, 7")]
     pub step: Option<RestoreStep>,
-}
-
-impl Restore {
-    /// See [`super::Command::min_cluster_version`].
-    pub(super) fn min_cluster_version(&self) -> ClusterVersion {
-        match self.step {
-            Some(RestoreStep::Import(_)) => IMPORT_SINCE,
-            _ => NAMESPACE_RESTORE_SINCE,
-        }
-    }
 }
 
 /// The kinds of restore step.
@@ -46,7 +33,7 @@ pub enum RestoreStep {
     /// clients are served again.
     #[prost(message, tag = "6")]
     Abort(Empty),
-    /// Like `Begin`, for a restore that keeps the source's revision and history. Requires cluster version 9.
+    /// Like `Begin`, for a restore that keeps the source's revision and history.
     #[prost(message, tag = "7")]
     Import(RestoreImport),
 }

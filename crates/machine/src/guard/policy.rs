@@ -1,5 +1,4 @@
-//! Guard policies. They match `proto/holdfast/v1/policies.proto` tag for tag, and require
-//! [`types::epoch::SITES_SINCE`].
+//! Guard policies. They match `proto/holdfast/v1/policies.proto` tag for tag.
 
 use super::{Initiator, action};
 use crate::week::Window;
@@ -175,11 +174,6 @@ impl GuardPolicy {
 
     fn lists(&self, action: &str) -> bool {
         self.actions.iter().any(|listed| listed == action)
-    }
-
-    /// Whether controllers before [`types::epoch::ROLLOUTS_SINCE`] would drop or reject a part of the policy.
-    pub fn has_rollout_fields(&self) -> bool {
-        !self.waves.is_empty() || self.bake_ms != 0 || self.lists(action::ROLLBACK)
     }
 
     pub fn allows(&self, initiator: &Initiator) -> bool {

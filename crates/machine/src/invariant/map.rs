@@ -3,8 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use types::epoch::PARTITION_RECOVERY_SINCE;
-
 use super::Violations;
 use crate::record::meta::{self, NodeState};
 use crate::view::{View, ViewError};
@@ -19,9 +17,7 @@ pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), 
         return Ok(());
     };
     // A destroyed node is removed before its replicas are.
-    let may_hold =
-        |node: &&meta::Node| node.state() != NodeState::Removed || map.version() >= PARTITION_RECOVERY_SINCE;
-    let present: BTreeSet<u64> = map.nodes.iter().filter(may_hold).map(|node| node.id).collect();
+    let present: BTreeSet<u64> = map.nodes.iter().map(|node| node.id).collect();
     for node in &map.nodes {
         violations.require(node.id < cluster.next_node, || {
             format!("node {} is past its allocator", node.id)

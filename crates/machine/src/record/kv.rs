@@ -26,7 +26,8 @@ use super::key::{self, Kind};
 use super::ownership::served_spaces;
 use super::versions::Version;
 use super::{Space, decode, encode};
-use crate::command::{KeyValue, LARGE_VALUES_FORMAT, NamespaceSettings, SEPARATE_HISTORY_FORMAT};
+use crate::command::{KeyValue, NamespaceSettings};
+use crate::replay::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
 use crate::view::{View, ViewError};
 
 /// The metadata of a key space: revisions, usage counters and settings.
@@ -204,8 +205,8 @@ pub struct KvRecord {
     #[prost(bool, tag = "3")]
     pub delete: bool,
     /// Position of the put that this event overwrote or deleted, which may have been compacted since. `None`
-    /// for a new key, for a restored key, and for events written at a cluster version below
-    /// [`types::epoch::LINKED_HISTORY_SINCE`].
+    /// for a new key, for a restored key, and for events written in a batch format below
+    /// [`crate::replay::LINKED_HISTORY_FORMAT`].
     #[prost(message, optional, tag = "4")]
     pub previous: Option<EventPosition>,
     /// Set in a head whose value is only in its log record.

@@ -166,7 +166,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
     )]
     pub change: Option<Change>,
 }
@@ -238,41 +238,37 @@ pub enum Change {
     /// does not repeat the action. Replies `Allocated`.
     #[prost(message, tag = "13")]
     Noop(Noop),
-    /// Changes snapshot jobs. They have their own revision, so the map's is unchanged. Requires cluster
-    /// version 2.
+    /// Changes snapshot jobs. They have their own revision, so the map's is unchanged.
     #[prost(message, tag = "14")]
     Snapshots(super::snapshot::Command),
     /// Removes a namespace and its snapshot schedule. Replies `Allocated` with its id, which is never reused.
-    /// The partition that holds its data removes that separately (`Body::NamespaceDelete`). Requires cluster
-    /// version 4.
+    /// The partition that holds its data removes that separately (`Body::NamespaceDelete`).
     #[prost(message, tag = "15")]
     DeleteNamespace(DeleteNamespace),
-    /// Registers a host or updates its record. Replies `Allocated` with its id. Requires cluster version 5.
+    /// Registers a host or updates its record. Replies `Allocated` with its id.
     #[prost(message, tag = "16")]
     PutHost(PutHost),
-    /// Starts or stops draining a host. Requires cluster version 5.
+    /// Starts or stops draining a host.
     #[prost(message, tag = "17")]
     SetHostLeaving(SetHostLeaving),
-    /// Permanently removes a host. Requires cluster version 5.
+    /// Permanently removes a host.
     #[prost(message, tag = "18")]
     RemoveHost(RemoveHost),
-    /// Raises or disarms an alarm. Requires cluster version 9.
+    /// Raises or disarms an alarm.
     #[prost(message, tag = "19")]
     SetAlarm(SetAlarm),
     /// Replaces a partition's leader pin. It does not transfer the leadership. Fails with `Invalid` if the node
-    /// holds no voting replica of the partition. Requires cluster version 9.
+    /// holds no voting replica of the partition.
     #[prost(message, tag = "20")]
     PinLeader(LeaderPin),
     /// Changes access control entries. Fails with `Stale` unless they are at the given revision. Replies
-    /// `Allocated` with the new one. Requires cluster version 10.
+    /// `Allocated` with the new one.
     #[prost(message, tag = "21")]
     UpdateAuth(super::auth::Update),
     /// Appends to the audit log. Replies `Allocated` with the last id and the position of the last change.
-    /// Requires cluster version 10.
     #[prost(message, tag = "22")]
     Audit(super::audit::AuditBatch),
-    /// Creates a site, or replaces its labels, weight and capacity. This and the following changes require cluster
-    /// version 11.
+    /// Creates a site, or replaces its labels, weight and capacity.
     #[prost(message, tag = "23")]
     PutSite(Site),
     /// Starts or stops draining all hosts of a site.
@@ -287,10 +283,10 @@ pub enum Change {
     /// Deletes a cluster policy of the guard. Fails with `NotFound` if there is none.
     #[prost(message, tag = "27")]
     DeleteGuardPolicy(DeleteGuardPolicy),
-    /// Changes the moves of slots. Requires cluster version 14.
+    /// Changes the moves of slots.
     #[prost(message, tag = "28")]
     Moves(MoveCommand),
-    /// Records a node's zone. This and the following changes require cluster version 15.
+    /// Records a node's zone.
     #[prost(message, tag = "29")]
     SetZone(SetZone),
     /// Marks a node as lost, or as back.
@@ -315,6 +311,10 @@ pub enum Change {
     /// Replaces what a namespace's services may use.
     #[prost(message, tag = "36")]
     SetAllowances(Box<SetAllowances>),
+    /// Raises the version of a cluster that was stored below the oldest one that is served. Unlike `RaiseVersion`, it
+    /// does not wait for every node, because a dead one could not be removed before it.
+    #[prost(message, tag = "37")]
+    Upgrade(RaiseVersion),
 }
 
 /// See [`Change::DeleteNamespace`].
@@ -324,7 +324,7 @@ pub struct DeleteNamespace {
     pub name: String,
 }
 
-/// See [`Change::RaiseVersion`].
+/// See [`Change::RaiseVersion`] and [`Change::Upgrade`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RaiseVersion {
     #[prost(uint32, tag = "1")]

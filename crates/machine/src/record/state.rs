@@ -23,7 +23,7 @@ use crate::view::{View, ViewError};
 /// The partition's clock, log position and state hash.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct State {
-    /// The newest format among the batches applied: see [`crate::command::batch_format`].
+    /// The newest format among the batches applied: see [`crate::replay`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
     /// The partition clock: the highest `clock_ms` of any applied batch.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use machine::outcome::RefusalKind;
 use machine::record::meta::{Bootstrap, Change, MoveChange, MoveCommand, NodeState, Presence, SetZone};
 use types::PartitionId;
-use types::epoch::ZONES_SINCE;
 use types::stored_text::reword;
 
 use super::{LocalNode, RETRY_DELAY};
@@ -13,6 +12,7 @@ use crate::core::Core;
 use crate::error::ServerError;
 use crate::identity::{DataDir, FirstStart};
 use crate::key_space::meta_command;
+use crate::upgrade;
 
 /// Bootstraps the cluster if that is pending, and waits until the local map lists this node. Unless it has
 /// just bootstrapped the cluster, it then reports this start to the meta partition.
@@ -66,13 +66,9 @@ pub(super) async fn register_with_cluster(core: &Arc<Core>, data: &DataDir, loca
     record_zone(core, &local.zone).await;
 }
 
-/// Records the configured zone if the map has another, once every node understands zones.
+/// Records the configured zone if the map has another.
 async fn record_zone(core: &Core, zone: &str) {
-    let mut changes = core.map_changed();
-    while core.map().version() < ZONES_SINCE {
-        // The sender lives as long as this node.
-        let _ = changes.changed().await;
-    }
+    upgrade::wait_until_served(core).await;
     let node = core.node_id().0;
     if core.map().node(node).is_none_or(|recorded| recorded.zone != zone) {
         let zone = zone.to_owned();

@@ -8,7 +8,6 @@ use std::time::Duration;
 use machine::outcome::RefusalKind;
 use machine::record::meta::Location;
 use tokio::time::{Instant, timeout};
-use types::epoch::CONTINUOUS_TERMS_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::{PartitionId, Slot};
 
@@ -35,20 +34,16 @@ impl Core {
 
     /// A term of the partition at `location`, as it is reported to the slot's clients. It never falls when the slot moves.
     pub fn client_term(&self, location: Location, term: u64) -> u64 {
-        self.reported(location).continuous_term(term)
+        Core::reported(location).continuous_term(term)
     }
 
     /// Like [`Core::client_term`], for a log index.
     pub fn client_index(&self, location: Location, index: u64) -> u64 {
-        self.reported(location).continuous_index(index)
+        Core::reported(location).continuous_index(index)
     }
 
-    /// Older nodes report the partition's own numbers, and would seem stale beside higher ones.
-    fn reported(&self, location: Location) -> Location {
+    fn reported(location: Location) -> Location {
         if injected_bug::is_enabled(InjectedBug::TermRestarts) {
-            return Location { epoch: 0, ..location };
-        }
-        if location.epoch != 0 && self.map_index.read().map.version() < CONTINUOUS_TERMS_SINCE {
             return Location { epoch: 0, ..location };
         }
         location

@@ -137,7 +137,7 @@ impl Core {
         remaining: Duration,
     ) -> Result<Proposed, AttemptError> {
         let partition = replica.partition();
-        self.check_version(&command, properties.min_cluster_version)?;
+        self.check_version(properties.min_cluster_version)?;
         if self.disk_guard.is_full() && properties.adds_data {
             return Err(AttemptError::Final(ServerError::NoSpace {
                 text: self.disk_guard.reject_write(),
@@ -190,9 +190,8 @@ impl Core {
 
     /// Rejects a command that needs a newer cluster version, because some nodes could not apply it. See
     /// `docs/design/upgrades.md`.
-    fn check_version(&self, command: &Command, since: ClusterVersion) -> Result<(), AttemptError> {
-        // The node that batched the renewals has checked the version, and its map may be newer than this one.
-        if since <= CLUSTER_VERSION_OLDEST || matches!(command.body, Some(Body::LeaseRenew(_))) {
+    fn check_version(&self, since: ClusterVersion) -> Result<(), AttemptError> {
+        if since <= CLUSTER_VERSION_OLDEST {
             return Ok(());
         }
         let version = self.map().version();

@@ -164,11 +164,6 @@ impl FailureDetector {
         }
     }
 
-    /// The highest cluster version that the peer supports, or 0 if unknown.
-    pub(super) fn version(&self) -> u32 {
-        self.diagnostics.lock().version
-    }
-
     /// The current connection state.
     pub fn connection_state(&self) -> ConnectionState {
         *self.connection_state.borrow()

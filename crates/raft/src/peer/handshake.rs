@@ -62,7 +62,8 @@ impl LocalIdentity {
 /// The rule that rejected a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The frame format is not supported.
+    /// The sender's frame format or version is not supported. That is not fatal for it, or one controller that was
+    /// upgraded too far would stop all the others.
     Format,
     /// The sender belongs to another cluster.
     ForeignCluster,
@@ -82,11 +83,9 @@ pub enum RefusalKind {
     OlderCopy,
     /// Another live process has the same identity.
     InUse,
-    /// The sender's version is too old.
-    Version,
 }
 
-const TAGS: [(RefusalKind, &str); 11] = [
+const TAGS: [(RefusalKind, &str); 10] = [
     (RefusalKind::Format, "format"),
     (RefusalKind::ForeignCluster, "foreign-cluster"),
     (RefusalKind::WrongNode, "wrong-node"),
@@ -97,7 +96,6 @@ const TAGS: [(RefusalKind, &str); 11] = [
     (RefusalKind::Reused, "reused"),
     (RefusalKind::OlderCopy, "older-copy"),
     (RefusalKind::InUse, "in-use"),
-    (RefusalKind::Version, "version"),
 ];
 
 impl RefusalKind {
@@ -110,8 +108,7 @@ impl RefusalKind {
     /// Whether the rejected process must exit immediately because it cannot act as this node.
     pub fn is_fatal(self) -> bool {
         match self {
-            RefusalKind::Removed | RefusalKind::Wiped | RefusalKind::Reused => true,
-            RefusalKind::OlderCopy | RefusalKind::Version => true,
+            RefusalKind::Removed | RefusalKind::Wiped | RefusalKind::Reused | RefusalKind::OlderCopy => true,
             // `InUse` is fatal only after `IN_USE_FATAL_AFTER`, and `ForeignCluster` only if all peers report
             // it.
             RefusalKind::InUse | RefusalKind::ForeignCluster => false,
@@ -228,10 +225,11 @@ pub fn check_cluster(hello: &Hello, local: &LocalIdentity, is_response: bool) ->
     }
     if hello.version < local.oldest.0 {
         let text = format!(
-            "incompatible version: node {node} supports cluster version {}, but at least {} is required",
+            "incompatible version: node {node} supports cluster version {}, but at least {} is required; stop all \
+             controllers, and start them with the newer release",
             hello.version, local.oldest
         );
-        return Err(Refusal::new(RefusalKind::Version, text));
+        return Err(Refusal::new(RefusalKind::Format, text));
     }
     Ok(())
 }

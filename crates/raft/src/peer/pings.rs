@@ -15,8 +15,6 @@ use super::{KEEPALIVE_TIMEOUT, PING_INTERVAL, SILENT_AFTER};
 
 /// A control lane without a response for this long is pinged, even if the peer's own lanes are busy.
 const DIRECTION_PING_INTERVAL: Duration = Duration::from_millis(450);
-/// Builds that support this cluster version send those pings.
-const DIRECTION_PINGS_SINCE: u32 = 14;
 /// A peer that responds, but sends nothing on its own lanes for this long, cannot reach this node.
 const ONE_WAY_AFTER: Duration = Duration::from_millis(2000);
 
@@ -42,7 +40,7 @@ impl Silence {
 
 /// Whether this node reaches the peer, but the peer does not reach this node.
 pub(super) fn is_one_way(peer: &Peer) -> bool {
-    peer.incoming_silence.duration() > ONE_WAY_AFTER && peer.detector.version() >= DIRECTION_PINGS_SINCE
+    peer.incoming_silence.duration() > ONE_WAY_AFTER
 }
 
 /// Runs until the transport stops.

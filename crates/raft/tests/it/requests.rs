@@ -15,7 +15,7 @@ use types::{NodeId, PartitionId};
 
 use crate::kit::*;
 
-/// Echoes the fields of each request, one at a time for a stream. Reports the oldest cluster version.
+/// Echoes the fields of each request, one at a time for a stream.
 struct EchoHandler;
 
 fn describe_request(from: NodeId, kind: Kind, partition: PartitionId, body: &Bytes) -> String {
@@ -57,27 +57,6 @@ impl RequestHandler for EchoHandler {
 
     async fn join(&self, request: JoinRequest) -> Result<JoinReply, Status> {
         StubHandler.join(request).await
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        CLUSTER_VERSION_OLDEST
-    }
-}
-
-/// A node with an older version would exit on an entry in a newer format.
-#[tokio::test(start_paused = true)]
-async fn entry_format_follows_cluster_version() {
-    let handlers: [(Arc<dyn RequestHandler>, u32); 2] =
-        [(Arc::new(EchoHandler), 1), (Arc::new(StubHandler), BATCH_FORMAT)];
-    for (handler, format) in handlers {
-        let setup = Setup {
-            handler,
-            ..Setup::default()
-        };
-        let cluster = Cluster::with_setup(1, setup).await;
-        cluster.form(&[1]).await;
-        cluster.put_with_retry("key", "1").await;
-        assert_eq!(state::read(&*cluster.replica(1).view()).unwrap().format, format);
     }
 }
 

@@ -25,8 +25,8 @@ use crate::command::{Claim, Step};
 use crate::record::LOAD;
 use crate::{Desired, Endpoint, Family, Instance, InstanceState, Owner, Phase, Status, read};
 use machine::apply::{CommandError, refusal, refusal_with_detail};
-use machine::command::BOUNDED_RANGES_FORMAT;
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use machine::replay::BOUNDED_RANGES_FORMAT;
 use types::epoch::RestoreJump;
 
 impl Edit<'_, '_> {

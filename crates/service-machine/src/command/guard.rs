@@ -62,8 +62,4 @@ pub struct OverrideId {
     pub id: u64,
 }
 
-impl SetPolicies {
-    pub(super) fn has_rollout_fields(&self) -> bool {
-        self.policies.iter().any(GuardPolicy::has_rollout_fields)
-    }
-}
+impl SetPolicies {}

@@ -14,12 +14,6 @@ fn yaml(text: &str) -> v1::Spec {
 }
 
 #[test]
-fn a_file_without_newer_keys_sets_no_newer_fields() {
-    let spec = yaml("command: [x]\nreadiness: {http: /}\nports: {a: 0}\nresources: {cpu: 1}\nlimits: {}");
-    assert!(!crate::to_machine(&spec).has_newer_fields());
-}
-
-#[test]
 fn other_spellings_mean_the_same() {
     for (typed, canonical) in [
         ("stop_signal: INT", "stop_signal: SIGINT"),

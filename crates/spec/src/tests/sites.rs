@@ -41,13 +41,6 @@ fn waves_are_normalized_and_round_trip() {
 }
 
 #[test]
-fn a_file_without_the_new_keys_sets_no_new_field() {
-    for head in [PLAIN, SHARDED] {
-        assert!(!to_machine(&spec(head, "")).has_site_fields());
-    }
-}
-
-#[test]
 fn diff_shows_empty_tables() {
     let before = spec(SHARDED, "sites: [east]");
     let after = spec(

@@ -2,14 +2,17 @@
 //!
 //! During a rolling upgrade, a controller that does not know a field drops it, and its replica diverges. The test sets
 //! each field and enum value of `holdfast.v1.Spec` in turn, also within a component. `version_gates.txt` lists the
-//! released ones with their versions. Any other one must require a version that has not been released.
+//! released ones. Any other one must require a version above that of the previous release.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use machine::testing::{SPACE, command};
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use service_machine::command::Apply;
 use service_machine::{Change, MACHINE};
+
+/// The cluster version of the release whose fields `version_gates.txt` lists.
+const RELEASED_VERSION: u32 = 15;
 
 /// A message in which only the fields on one path are set.
 struct Sample {
@@ -95,32 +98,19 @@ fn required_version(spec: &DynamicMessage) -> u32 {
 }
 
 #[test]
-fn every_field_is_gated_on_the_version_that_introduced_it() {
-    let mut lines = include_str!("version_gates.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#'));
-    let last_released: u32 = lines.next().unwrap().parse().unwrap();
-    let entries = lines.map(|line| line.split_once(' ').unwrap());
-    let released: BTreeMap<&str, u32> = entries
-        .map(|(name, since)| (name, since.parse().unwrap()))
-        .collect();
-
+fn every_unreleased_field_is_gated() {
+    let released: BTreeSet<&str> = include_str!("version_gates.txt").lines().collect();
     let pool = DescriptorPool::decode(holdfast_api::v1::FILE_DESCRIPTOR_SET).unwrap();
     let mut errors = Vec::new();
     for sample in samples(&pool.get_message_by_name("holdfast.v1.Spec").unwrap(), false) {
-        let since = |name: &String| released.get(name.as_str()).copied().unwrap_or(last_released + 1);
-        let needed = sample.path.iter().map(since).max().unwrap();
-        let actual = required_version(&sample.message);
-        if actual < needed {
-            errors.push(format!(
-                "{}: gated on {actual}, but needs {needed}",
-                sample.path.join(" > ")
-            ));
+        let is_released = sample.path.iter().all(|name| released.contains(name.as_str()));
+        if !is_released && required_version(&sample.message) <= RELEASED_VERSION {
+            errors.push(sample.path.join(" > "));
         }
     }
     assert!(
         errors.is_empty(),
-        "extend ServiceCommand::min_cluster_version:\n{}",
+        "raise min_cluster_version in ServiceCommand::properties for:\n{}",
         errors.join("\n")
     );
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use machine::command::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
+use machine::replay::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
 use machine::view::Visit;
 use machine::{Change, View, ViewError};
 use parking_lot::{Mutex, RwLock};

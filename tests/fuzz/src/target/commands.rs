@@ -212,6 +212,7 @@ fn cluster_changes() -> Vec<Change> {
         Change::DeleteNamespace(DeleteNamespace { name: "n".into() }),
         Change::SetFrozen(SetFrozen { frozen: true }),
         Change::RaiseVersion(RaiseVersion { version: 1 }),
+        Change::Upgrade(RaiseVersion { version: 1 }),
         Change::MoveReplica(MoveReplica {
             partition,
             generation,

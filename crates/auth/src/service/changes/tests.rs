@@ -10,7 +10,6 @@ use crate::principal::{Principal, PrincipalKind};
 #[derive(Default)]
 struct Cluster {
     entries: BTreeMap<EntryKey, Entry>,
-    is_old: bool,
 }
 
 impl Cluster {
@@ -41,7 +40,7 @@ impl Cluster {
             expires_wall_ms: now_ms + 10,
             ..Token::default()
         };
-        self.commit(create_token(&self.policy(), &request, id, &token, !self.is_old));
+        self.commit(create_token(&self.policy(), &request, id, &token));
     }
 
     fn roles(&self, id: &str) -> Vec<String> {
@@ -83,12 +82,14 @@ fn role_belongs_to_its_token_and_survives_a_rotation() {
 
 #[test]
 fn existing_tokens_keep_their_roles_and_bindings_reach_all() {
-    let mut cluster = Cluster {
-        is_old: true,
-        ..Cluster::default()
+    // Format 13 stored a token's role as a binding of its name.
+    let mut cluster = Cluster::default();
+    cluster.create("released", "", 1);
+    let implicit = Binding {
+        is_explicit: false,
+        ..binding("admin")
     };
-    cluster.create("released", "admin", 1);
-    cluster.is_old = false;
+    cluster.commit(bind(&cluster.policy(), &implicit));
     cluster.commit(bind(&cluster.policy(), &binding("agent")));
     cluster.create("new", "viewer", 2);
     assert_eq!(cluster.roles("released"), ["agent", "admin"]);

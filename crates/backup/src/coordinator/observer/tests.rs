@@ -157,10 +157,7 @@ fn leader_with_higher_term_wins() {
 fn partition_is_leaderless_while_its_leader_has_no_quorum_and_it_is_observed() {
     use machine::record::meta::{Cluster, Partition};
     let map = ClusterMap {
-        cluster: Some(Cluster {
-            version: PARTIAL_SETS_SINCE.0,
-            ..Cluster::default()
-        }),
+        cluster: Some(Cluster { ..Cluster::default() }),
         partitions: vec![Partition::default()],
         ..ClusterMap::default()
     };

@@ -1,4 +1,4 @@
-//! Tests of freezing and verification across cluster versions, and of aborting on low disk space.
+//! Tests of freezing and verification, and of aborting on low disk space.
 
 use std::path::Path;
 
@@ -11,8 +11,6 @@ use types::ReplicaId;
 
 use super::*;
 use crate::snapshotter::verify_for_restore;
-
-const INLINE_BYTES: u64 = 1 << 16;
 
 /// Creates a small state with a record that its state hash does not cover.
 fn corrupt_store(dir: &Path) -> Arc<dyn PartitionStore> {
@@ -35,41 +33,24 @@ fn corrupt_store(dir: &Path) -> Arc<dyn PartitionStore> {
 }
 
 #[test]
-fn copy_is_a_checkpoint_until_cluster_supports_images() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = corrupt_store(dir.path());
-    for (version, is_database) in [(5, true), (6, false)] {
-        let files = copy_state(&*store, version, INLINE_BYTES)
-            .unwrap()
-            .list()
-            .unwrap();
-        assert_eq!(files.iter().any(|file| file.name == "CURRENT"), is_database);
-    }
-}
-
-#[test]
-fn restore_recomputes_hash_only_for_old_snapshots() {
+fn restore_trusts_the_hash_that_was_verified_before_publishing() {
     let dir = tempfile::tempdir().unwrap();
     let store = corrupt_store(dir.path());
     let frozen = store.checkpoint().unwrap();
-    let mismatch = verify_checkpoint(&*frozen).unwrap_err().to_string();
+    verify_checkpoint(&*frozen).unwrap_err();
     let digest = state::read(&*frozen.view()).unwrap().digest();
-    for (cluster_version, expected) in [(5, Err(mismatch)), (6, Ok(()))] {
-        let mut incoming = store.receive().unwrap();
-        for file in frozen.list().unwrap() {
-            let data = frozen.read(&file.name, 0, usize::MAX).unwrap();
-            incoming.write(&file.name, 0, &data).unwrap();
-        }
-        let manifest = Manifest {
-            index: 3,
-            log_id: frozen.applied().log_id,
-            state_hash: Bytes::copy_from_slice(&digest.to_be_bytes()),
-            cluster_version,
-            ..Manifest::default()
-        };
-        let found = verify_for_restore(&mut *incoming, &manifest);
-        assert_eq!(found.map_err(|error| error.to_string()), expected);
+    let mut incoming = store.receive().unwrap();
+    for file in frozen.list().unwrap() {
+        let data = frozen.read(&file.name, 0, usize::MAX).unwrap();
+        incoming.write(&file.name, 0, &data).unwrap();
     }
+    let manifest = Manifest {
+        index: 3,
+        log_id: frozen.applied().log_id,
+        state_hash: Bytes::copy_from_slice(&digest.to_be_bytes()),
+        ..Manifest::default()
+    };
+    verify_for_restore(&mut *incoming, &manifest).unwrap();
 }
 
 #[tokio::test]

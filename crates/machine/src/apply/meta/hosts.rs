@@ -2,16 +2,15 @@
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
-use types::epoch::LARGE_FLEETS_SINCE;
 use types::limits;
 
 use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
-use crate::command::BOUNDED_RANGES_FORMAT;
 use crate::outcome::{Allocated, CommandResult, Empty, RefusalKind};
 use crate::record::Space;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self as records, Host, PutHost, RemoveHost, SetHostLeaving};
+use crate::replay::{BOUNDED_RANGES_FORMAT, LARGE_FLEETS_SINCE};
 
 impl Edit<'_, '_> {
     pub(super) fn put_host(&mut self, request: &PutHost) -> Result<CommandResult, CommandError> {

@@ -2,7 +2,6 @@
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
-use types::epoch::PARTITION_RECOVERY_SINCE;
 use types::limits;
 
 use super::super::{CommandError, refusal, refusal_with_detail};
@@ -172,13 +171,6 @@ impl Edit<'_, '_> {
 
     /// The node's replicas stay in the map, so that each is replaced before it leaves its group.
     pub(super) fn remove_destroyed_node(&mut self, request: &NodeRef) -> Result<CommandResult, CommandError> {
-        let version = self.cluster.version;
-        if version < PARTITION_RECOVERY_SINCE.0 {
-            let text = format!(
-                "removing a destroyed node needs version {PARTITION_RECOVERY_SINCE} on every node, the cluster is at {version}"
-            );
-            return Err(refusal_with_detail(RefusalKind::Stale, text, i64::from(version)).into());
-        }
         let existing = records::node(&self.context.overlay, request.node)?;
         if existing.is_some_and(|node| node.state() == NodeState::Removed) {
             return Ok(CommandResult::Empty(Empty {}));

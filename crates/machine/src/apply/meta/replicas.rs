@@ -2,7 +2,6 @@
 //!
 //! Do not reword the refusal messages: sessions cache them (see [`mod@crate::apply`]).
 
-use types::epoch::ZONES_SINCE;
 use types::limits::{HIGH_REPLICATION_FACTOR, REPLACE_AFTER_MIN_MS, REPLICATION_FACTOR};
 
 use super::super::{CommandError, refusal, refusal_with_detail};
@@ -13,6 +12,7 @@ use crate::record::meta::{
     self as records, AddReplica, LeaderPin, MoveReplica, NodeState, Partition, RemoveReplica, ReplicaChange,
     ReplicaChanges, Replication, SetVoter,
 };
+use crate::replay::ZONES_SINCE;
 
 impl Edit<'_, '_> {
     pub(super) fn set_replication(&mut self, request: Replication) -> Result<CommandResult, CommandError> {

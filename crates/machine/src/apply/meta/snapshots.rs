@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use types::epoch::{PARTIAL_SETS_SINCE, SNAPSHOT_JOBS_SINCE};
 use types::limits;
 
 use super::super::{CommandError, Context, refusal, refusal_with_detail};
@@ -22,6 +21,7 @@ use crate::record::snapshot::{
     PartState, RequestedPartition, SetLimits, SnapshotCounters, Waiter,
 };
 use crate::record::{Space, encode};
+use crate::replay::PARTIAL_SETS_SINCE;
 use crate::view::ViewError;
 
 mod schedules;
@@ -29,15 +29,6 @@ mod tasks;
 
 impl Edit<'_, '_> {
     pub(super) fn snapshots(&mut self, command: &Command) -> Result<CommandResult, CommandError> {
-        if self.cluster.version < SNAPSHOT_JOBS_SINCE.0 {
-            let text = format!(
-                "snapshot jobs need version {SNAPSHOT_JOBS_SINCE} on every node, the cluster is at {}",
-                self.cluster.version
-            );
-            return Err(
-                refusal_with_detail(RefusalKind::Stale, text, i64::from(self.cluster.version)).into(),
-            );
-        }
         let mut counters = records::counters(&self.context.overlay)?;
         counters.revision += 1;
         let mut jobs = JobsEdit {

@@ -1,7 +1,5 @@
 //! Tests of changes to the cluster map and of what is rejected at each stage.
 
-use types::epoch::SLOT_MAP_SINCE;
-
 use crate::command::Body;
 use crate::outcome::{Allocated, CommandResult, Effect, RefusalKind};
 use crate::record::Space;
@@ -122,13 +120,29 @@ fn bootstrap_happens_once() {
 
 use crate::record::meta::Replica as Replica0;
 
+/// `RaiseVersion` would wait for node 2, which cannot be removed below version 15.
 #[test]
-fn slot_map_is_gated_by_cluster_version() {
-    let since = SLOT_MAP_SINCE.0;
-    for (version, slots) in [(since - 1, SlotMap::default()), (since, SlotMap::spread(2))] {
-        let replica = cluster_of(version);
-        assert_eq!(map(&replica).slots, slots, "version {version}");
+fn upgrade_needs_no_report_from_a_dead_node_and_then_refuses_its_old_build() {
+    let mut replica = cluster_of(14);
+    let second = |version| Node {
+        version,
+        ..node(2, 200)
+    };
+    id(change(&mut replica, Change::AdmitNode(second(14))));
+    let to = |version| RaiseVersion { version };
+    assert_eq!(
+        change(&mut replica, Change::RaiseVersion(to(16))),
+        Err(RefusalKind::Stale)
+    );
+    for version in [16, 16, 15] {
+        assert_eq!(change(&mut replica, Change::Upgrade(to(version))), Ok(None));
+        assert_eq!(map(&replica).version().0, 16);
     }
+    assert_eq!(
+        change(&mut replica, Change::NodeStarted(second(15))),
+        Err(RefusalKind::Invalid)
+    );
+    assert_eq!(change(&mut replica, Change::NodeStarted(second(16))), Ok(None));
 }
 
 #[test]

@@ -1,11 +1,9 @@
 //! Tests of background work: compaction steps, revision samples and session expiry. Also covers lease id
 //! allocation.
 
-use types::epoch::ClusterVersion;
-
 use super::*;
-use crate::command::batch_format;
 use crate::record::session::IDLE_UNIT_MS;
+use crate::replay::LINKED_HISTORY_FORMAT;
 
 fn step(replica: &mut Replica, records: u32) -> (bool, u64) {
     match replica.execute(Body::CompactStep(CompactStep { records })) {
@@ -45,8 +43,8 @@ fn written(formats: [u32; 2]) -> Replica {
 /// stay on even if a later leader, unaware of the upgrade, writes the old format.
 #[test]
 fn back_pointers_start_with_the_first_linked_batch() {
-    let old = batch_format(ClusterVersion(7));
-    let new = batch_format(ClusterVersion(8));
+    let old = LINKED_HISTORY_FORMAT - 1;
+    let new = LINKED_HISTORY_FORMAT;
     for (formats, expected) in [
         ([old, old], [None, None, None, None]),
         ([old, new], [None, None, Some((3, 1)), Some((4, 1))]),

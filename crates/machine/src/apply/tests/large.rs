@@ -108,8 +108,8 @@ fn records_with(replica: &Replica, value: &[u8]) -> usize {
 #[test]
 fn large_value_is_stored_once_from_its_format_on() {
     let size = record::kv::LARGE_VALUE_BYTES;
-    let format = crate::command::LARGE_VALUES_FORMAT;
-    let newest = crate::command::SEPARATE_HISTORY_FORMAT;
+    let format = crate::replay::LARGE_VALUES_FORMAT;
+    let newest = crate::replay::SEPARATE_HISTORY_FORMAT;
     let small = record::kv::SINGLE_COPY_BYTES;
     for (format, size, copies) in [
         (format, size, 1),
@@ -136,7 +136,7 @@ fn large_value_is_stored_once_from_its_format_on() {
 fn previous_values_are_read_only_for_watchers() {
     let value = "v".repeat(record::kv::LARGE_VALUE_BYTES);
     for (format, is_read) in [
-        (crate::command::LARGE_VALUES_FORMAT, true),
+        (crate::replay::LARGE_VALUES_FORMAT, true),
         (crate::command::BATCH_FORMAT, false),
     ] {
         for body in [put("key", "new", 0), delete("key", b"")] {

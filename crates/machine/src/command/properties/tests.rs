@@ -34,31 +34,6 @@ fn txn(operation: Operation) -> TxnRequest {
 }
 
 #[test]
-fn commands_are_gated_by_cluster_version() {
-    let snapshots = |change| meta(Change::Snapshots(snapshot::Command { change: Some(change) }));
-    for (body, since) in [
-        (Body::Tick(Tick::default()), 1),
-        (meta(Change::PutNamespace(Namespace::default())), 1),
-        (snapshots(snapshot::Change::Begin(Default::default())), 2),
-        (begin_restore(), 3),
-        (snapshots(snapshot::Change::SetLimits(Default::default())), 4),
-        (meta(Change::DeleteNamespace(DeleteNamespace::default())), 4),
-        (Body::NamespaceDelete(Empty {}), 4),
-        (Body::LeaseRenew(LeaseIds::default()), 13),
-        (
-            Body::LeaseRenew(LeaseIds {
-                ids: Vec::new(),
-                covered: true,
-            }),
-            14,
-        ),
-    ] {
-        let actual = properties(body.clone()).unwrap().min_cluster_version;
-        assert_eq!(actual, ClusterVersion(since), "{body:?}");
-    }
-}
-
-#[test]
 fn commands_from_a_newer_build_or_without_their_extension_are_unknown() {
     assert_eq!(Machine::CORE.properties(&Command::default()), None);
     for (body, is_known) in [

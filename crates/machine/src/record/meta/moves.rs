@@ -140,7 +140,7 @@ impl SlotMove {
     }
 }
 
-/// A change to the moves. Requires cluster version 14.
+/// A change to the moves.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MoveCommand {
     #[prost(oneof = "MoveChange", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
@@ -173,7 +173,7 @@ pub enum MoveChange {
     #[prost(bool, tag = "7")]
     SetAutomatic(bool),
     /// Cancels the moves of a partition that has no quorum, and requests others that recover its slots. Replies `Allocated`
-    /// with the first one's id and, as the generation, their number. Requires cluster version 15.
+    /// with the first one's id and, as the generation, their number.
     #[prost(message, tag = "8")]
     Recover(RecoverPartition),
 }

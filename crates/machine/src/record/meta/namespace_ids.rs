@@ -2,15 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use types::epoch::NAMESPACE_DELETE_SINCE;
-
 use super::ClusterMap;
 
 /// The allocated and the live namespace ids of a cluster map.
 ///
 /// Ids only increase, so an id below the allocator that is missing from the map was deleted. A stale map
-/// never reports a newer namespace as deleted. At cluster versions without namespace deletion, no id counts
-/// as deleted.
+/// never reports a newer namespace as deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NamespaceIds {
     next: u32,
@@ -21,11 +18,7 @@ impl NamespaceIds {
     /// Extracts the ids from `map`.
     pub fn new(map: &ClusterMap) -> NamespaceIds {
         NamespaceIds {
-            next: map
-                .cluster
-                .as_ref()
-                .filter(|cluster| cluster.version >= NAMESPACE_DELETE_SINCE.0)
-                .map_or(0, |cluster| cluster.next_namespace),
+            next: map.cluster.as_ref().map_or(0, |cluster| cluster.next_namespace),
             live: map.namespaces.iter().map(|namespace| namespace.id).collect(),
         }
     }
@@ -55,21 +48,17 @@ mod tests {
             id,
             ..Namespace::default()
         };
-        let map = |version: u32| ClusterMap {
+        let map = ClusterMap {
             cluster: Some(Cluster {
-                version,
                 next_namespace: 4,
                 ..Cluster::default()
             }),
             namespaces: vec![named(3), named(1)],
             ..ClusterMap::default()
         };
-        let deleted = |version| -> Vec<u32> {
-            let ids = NamespaceIds::new(&map(version));
-            (0..9).filter(|id| ids.is_deleted(*id)).collect()
-        };
-        assert_eq!(deleted(NAMESPACE_DELETE_SINCE.0), [2]);
-        assert_eq!(deleted(NAMESPACE_DELETE_SINCE.0 - 1), Vec::<u32>::new());
+        let ids = NamespaceIds::new(&map);
+        let deleted: Vec<u32> = (0..9).filter(|id| ids.is_deleted(*id)).collect();
+        assert_eq!(deleted, [2]);
         assert!(!NamespaceIds::new(&ClusterMap::default()).is_deleted(1));
     }
 }

@@ -1,5 +1,4 @@
-//! Claims of host names and listen addresses, by which a load balancer for all services tells them apart. They require
-//! [`types::epoch::APPLICATIONS_SINCE`].
+//! Claims of host names and listen addresses, by which a load balancer for all services tells them apart.
 //!
 //! A host name belongs to one service: the first to claim it among those whose namespace may. A listen address is never
 //! refused, because services that no load balancer has in common can share one. Its claims are only ordered.

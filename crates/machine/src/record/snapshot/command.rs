@@ -4,8 +4,6 @@
 //! results. A stale element is skipped and the others still apply.
 
 use bytes::Bytes;
-use types::ClusterVersion;
-use types::epoch::{PARTIAL_SETS_SINCE, SNAPSHOT_JOBS_SINCE, SNAPSHOT_LIMITS_SINCE};
 
 use super::{Cause, Failure, FailureCause, Label, ScheduleSettings, Taken};
 
@@ -45,7 +43,7 @@ pub enum Change {
     /// Creates, updates or removes a schedule.
     #[prost(message, tag = "8")]
     PutSchedule(PutSchedule),
-    /// Limits the number of concurrent attempts. Requires cluster version 4.
+    /// Limits the number of concurrent attempts.
     #[prost(message, tag = "9")]
     SetLimits(SetLimits),
 }
@@ -57,19 +55,6 @@ pub struct SetLimits {
     /// maximum. Running attempts are not interrupted.
     #[prost(uint32, tag = "1")]
     pub attempts: u32,
-}
-
-impl Command {
-    /// See [`crate::Command::min_cluster_version`].
-    pub(crate) fn min_cluster_version(&self) -> ClusterVersion {
-        let lacks_quorum = |task: &TaskFailure| task.failure.cause() == FailureCause::NoQuorum;
-        match &self.change {
-            Some(Change::Begin(begin)) if !begin.without_quorum.is_empty() => PARTIAL_SETS_SINCE,
-            Some(Change::Fail(fail)) if fail.tasks.iter().any(lacks_quorum) => PARTIAL_SETS_SINCE,
-            Some(Change::SetLimits(_)) => SNAPSHOT_LIMITS_SINCE,
-            _ => SNAPSHOT_JOBS_SINCE,
-        }
-    }
 }
 
 /// See [`Change::Begin`].

@@ -128,7 +128,7 @@ fn rejection_names_failed_rule() {
             |hello| hello.version = 0,
             MEMBER,
             none(),
-            RefusalKind::Version,
+            RefusalKind::Format,
             "version",
         ),
         (

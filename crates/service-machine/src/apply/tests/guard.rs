@@ -2,8 +2,6 @@
 
 mod permits;
 
-use types::epoch::{SITES_SINCE, VOLUMES_SINCE};
-
 use super::*;
 use crate::guard::{DENIED, GuardEventKind, GuardState, Initiator, action, class};
 use crate::policy::{Freeze, GuardPolicy};
@@ -400,58 +398,4 @@ fn service_without_a_policy_has_no_record() {
     send(&mut replica, Change::Reset(Empty {}));
     assert_eq!(try_restart(&mut replica, "user:bob"), "");
     assert_eq!(all(&replica).guard, None);
-}
-
-#[test]
-fn everything_new_requires_its_cluster_version() {
-    let with = |change: fn(&mut Instance)| {
-        let mut instances = vec![new_instance(0)];
-        change(&mut instances[0]);
-        let group = GroupStep {
-            instances: instances.clone(),
-            ..GroupStep::default()
-        };
-        let step = Step {
-            instances,
-            ..Step::default()
-        };
-        let reconcile = Reconcile {
-            groups: vec![group],
-            ..Reconcile::default()
-        };
-        [Change::Step(step), Change::Reconcile(Box::new(reconcile))]
-    };
-    let version = |change: Change| ServiceCommand::from(change).min_cluster_version();
-    assert_eq!(with(|_| {}).map(version).into_iter().max(), Some(VOLUMES_SINCE));
-    let fields: [fn(&mut Instance); 5] = [
-        |new| new.site = "east".into(),
-        |new| new.permit = Some(Default::default()),
-        |new| new.destination = 1,
-        |new| new.placement_reason = "why".into(),
-        |new| new.node = "node".into(),
-    ];
-    let commands = [
-        apply_spec("one", |spec| spec.guard = Some(GuardPolicy::default())),
-        Change::SetPolicies(Default::default()),
-        Change::CheckRequest(Default::default()),
-        Change::Admit(Default::default()),
-        Change::Reset(Empty {}),
-        Change::RequestOverride(Default::default()),
-        Change::ApproveOverride(Default::default()),
-        Change::RevokeOverride(Default::default()),
-        Change::BeginRebalance(Default::default()),
-        Change::ControlPlan(Default::default()),
-        Change::Reconcile(Box::new(Reconcile {
-            plans: vec![Default::default()],
-            ..Reconcile::default()
-        })),
-    ];
-    for change in fields.into_iter().flat_map(with).chain(commands) {
-        assert_eq!(version(change.clone()), SITES_SINCE, "{change:?}");
-    }
-    let attributed = ServiceCommand {
-        initiator: Some(initiator("user:ada")),
-        ..apply("one").into()
-    };
-    assert_eq!(attributed.min_cluster_version(), SITES_SINCE);
 }

@@ -1,7 +1,5 @@
 //! Tests of the principal and of rotations in `Apply`.
 
-use types::epoch::{AUTH_SINCE, SERVICES_SINCE};
-
 use super::*;
 
 #[test]
@@ -16,12 +14,6 @@ fn rotation_is_a_version_and_its_refusal_is_recorded() {
             ..Apply::default()
         }))
     };
-    let since = |change| ServiceCommand::from(change).min_cluster_version();
-    assert_eq!(
-        [apply("one"), rotation(spec("two"))].map(since),
-        [SERVICES_SINCE, AUTH_SINCE]
-    );
-
     assert_eq!(
         allocated_id(&mut replica, rotation(Spec::default().with_defaults())),
         1

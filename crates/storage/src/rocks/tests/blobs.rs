@@ -1,6 +1,6 @@
 //! Tests of value separation.
 
-use machine::command::LARGE_VALUES_FORMAT;
+use machine::replay::LARGE_VALUES_FORMAT;
 use types::PartitionId;
 
 use super::space::{disk_usage, value};

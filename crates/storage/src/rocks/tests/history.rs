@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use machine::View;
-use machine::command::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
 use machine::record::Space;
 use machine::record::key::{self, Kind};
+use machine::replay::{LARGE_VALUES_FORMAT, SEPARATE_HISTORY_FORMAT};
 use types::PartitionId;
 
 use super::*;

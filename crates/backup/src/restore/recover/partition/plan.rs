@@ -15,7 +15,6 @@ use prost::Message;
 use proto::peer::{self, NodeReport, StatusAsk, SurvivorReport};
 use proto::v1;
 use tonic::Status;
-use types::epoch::PARTITION_RECOVERY_SINCE;
 use types::{NodeId, PartitionId, Slot};
 
 use super::archived::{Archived, open_usable};
@@ -169,11 +168,6 @@ async fn plan(
 }
 
 fn recoverable(map: &ClusterMap, id: PartitionId) -> Result<&Partition, Status> {
-    if map.version() < PARTITION_RECOVERY_SINCE {
-        let text =
-            "a partition cannot be recovered alone until all nodes are upgraded; see `holdfast recover`";
-        return Err(Status::failed_precondition(text));
-    }
     if id == PartitionId::META {
         let text =
             "partition 0 holds the cluster map, and has a quorum; without one, it needs `holdfast recover`";

@@ -479,26 +479,8 @@ fn oldest_finished_jobs_are_evicted() {
 }
 
 #[test]
-fn snapshot_jobs_require_cluster_version_2() {
-    let mut world = World::new(1);
-    let begin = Change::Begin(Begin::default());
-    assert_eq!(world.send(begin.clone()), Err(RefusalKind::Stale));
-    let change = meta::Change::Snapshots(Command { change: Some(begin) });
-    let meta_command = |change| {
-        command(
-            Space::PARTITION,
-            Body::Meta(Box::new(MetaCommand { change: Some(change) })),
-        )
-    };
-    assert_eq!(
-        crate::testing::min_cluster_version(&meta_command(change)),
-        types::ClusterVersion(2)
-    );
-    let other = meta_command(meta::Change::Noop(meta::Noop { token: 1 }));
-    assert_eq!(
-        crate::testing::min_cluster_version(&other),
-        types::ClusterVersion(1)
-    );
-    let unknown = meta_command(meta::Change::Snapshots(Command { change: None }));
+fn empty_command_is_unknown() {
+    let change = Some(meta::Change::Snapshots(Command { change: None }));
+    let unknown = command(Space::PARTITION, Body::Meta(Box::new(MetaCommand { change })));
     assert_eq!(crate::Machine::CORE.properties(&unknown), None);
 }

@@ -1,7 +1,6 @@
 //! Tests of the access control entries and the audit log.
 
 use bytes::Bytes;
-use types::epoch::AUTH_SINCE;
 use types::limits;
 
 use super::*;
@@ -38,7 +37,7 @@ fn stored(replica: &Replica) -> (u64, Vec<Entry>) {
 
 /// A cluster with one cluster-wide entry, one in `default` and one in `team`.
 fn cluster_with_entries() -> (Replica, [Entry; 3]) {
-    let mut replica = cluster_of(AUTH_SINCE.0);
+    let mut replica = cluster();
     let team = Namespace {
         name: "team".into(),
         ..Namespace::default()
@@ -165,7 +164,7 @@ fn complete(replica: &mut Replica, change_of: &Allocated) -> Vec<u64> {
 
 #[test]
 fn audit_rings_are_bounded_and_denials_never_evict_a_change() {
-    let mut replica = cluster_of(AUTH_SINCE.0);
+    let mut replica = cluster();
     let size = limits::AUDIT_ENTRIES;
     let before = revision(&replica);
     let first = append(&mut replica, AuditOutcome::Unknown, 1);
@@ -178,15 +177,4 @@ fn audit_rings_are_bounded_and_denials_never_evict_a_change() {
     let records = audit::read(&replica.view).unwrap();
     assert!(records.iter().map(|record| record.id).eq(7..=2 * size + 6));
     assert_eq!(revision(&replica), before);
-}
-
-#[test]
-fn entries_and_audit_log_need_their_cluster_version() {
-    for change in [update(0, &[], &[]), Change::Audit(AuditBatch::default())] {
-        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
-        assert_eq!(
-            crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
-            AUTH_SINCE
-        );
-    }
 }

@@ -1,6 +1,5 @@
 //! Tests of alarms and pinned leaders.
 
-use types::epoch::ALARMS_SINCE;
 use types::limits;
 
 use super::*;
@@ -20,7 +19,7 @@ fn record(replica: &Replica) -> Cluster {
 
 #[test]
 fn alarms_are_idempotent_and_bounded() {
-    let mut replica = cluster_of(ALARMS_SINCE.0);
+    let mut replica = cluster();
     for (raised, count) in [(true, 1), (false, 0)] {
         let before = revision(&replica);
         for _ in 0..2 {
@@ -48,7 +47,7 @@ fn alarms_are_idempotent_and_bounded() {
 
 #[test]
 fn deleting_a_namespace_removes_only_its_alarms() {
-    let mut replica = cluster_of(ALARMS_SINCE.0);
+    let mut replica = cluster();
     let team = Namespace {
         name: "team".into(),
         ..Namespace::default()
@@ -69,9 +68,9 @@ fn deleting_a_namespace_removes_only_its_alarms() {
 
 #[test]
 fn a_partition_has_one_pin_which_names_a_voter() {
-    let mut replica = cluster_of(ALARMS_SINCE.0);
+    let mut replica = cluster();
     let second = Node {
-        version: ALARMS_SINCE.0,
+        version: 1,
         ..node(2, 200)
     };
     change(&mut replica, Change::AdmitNode(second)).expect("not refused");
@@ -86,16 +85,4 @@ fn a_partition_has_one_pin_which_names_a_voter() {
         [0, 1, 2].map(|id| map.pinned_leader(id)),
         [Some(2), Some(1), None]
     );
-}
-
-#[test]
-fn alarms_and_pins_need_their_cluster_version() {
-    let pin = Change::PinLeader(LeaderPin::default());
-    for change in [pin, set_alarm(1, 1, AlarmKind::NoSpace, true)] {
-        let body = Body::Meta(Box::new(MetaCommand { change: Some(change) }));
-        assert_eq!(
-            crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
-            ALARMS_SINCE
-        );
-    }
 }

@@ -1,8 +1,7 @@
 //! Tests of zones, lost nodes and the number of voters.
 
-use types::epoch::{PARTITION_RECOVERY_SINCE, ZONES_SINCE};
-
 use super::*;
+use crate::replay::ZONES_SINCE;
 
 fn member(id: u64) -> Node {
     Node {
@@ -119,15 +118,4 @@ fn destroyed_node_is_removed_before_its_replicas() {
         change(&mut replica, Change::AdmitNode(member(2))),
         Err(RefusalKind::Stale)
     );
-}
-
-#[test]
-fn destroyed_node_is_not_removed_at_a_version_that_expects_replicas_on_members() {
-    let mut replica = four_nodes(PARTITION_RECOVERY_SINCE.0 - 1);
-    let before = map(&replica).nodes;
-    assert_eq!(
-        change(&mut replica, Change::RemoveDestroyedNode(NodeRef { node: 2 })),
-        Err(RefusalKind::Stale)
-    );
-    assert_eq!(map(&replica).nodes, before);
 }

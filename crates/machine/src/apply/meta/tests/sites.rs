@@ -1,6 +1,5 @@
 //! Tests of sites and of the guard's cluster policies.
 
-use types::epoch::SITES_SINCE;
 use types::limits;
 
 use super::*;
@@ -37,8 +36,8 @@ fn delete(name: &str) -> Change {
 }
 
 #[test]
-fn each_change_needs_the_cluster_version_and_advances_the_map_once() {
-    let mut replica = cluster_of(SITES_SINCE.0);
+fn each_change_advances_the_map_once() {
+    let mut replica = cluster();
     for (next, repeated) in [
         (site("east", 0), Ok(None)),
         (drain("east"), Ok(None)),
@@ -46,13 +45,6 @@ fn each_change_needs_the_cluster_version_and_advances_the_map_once() {
         (remove("east"), Err(RefusalKind::NotFound)),
         (delete("prod"), Err(RefusalKind::NotFound)),
     ] {
-        let body = Body::Meta(Box::new(MetaCommand {
-            change: Some(next.clone()),
-        }));
-        assert_eq!(
-            crate::testing::min_cluster_version(&command(Space::PARTITION, body)),
-            SITES_SINCE
-        );
         let before = revision(&replica);
         assert_eq!(change(&mut replica, next.clone()), Ok(None));
         assert_eq!(change(&mut replica, next), repeated);
@@ -63,7 +55,7 @@ fn each_change_needs_the_cluster_version_and_advances_the_map_once() {
 
 #[test]
 fn put_keeps_a_site_draining() {
-    let mut replica = cluster_of(SITES_SINCE.0);
+    let mut replica = cluster();
     for next in [site("west", 0), site("east", 0), drain("west"), site("west", 5)] {
         change(&mut replica, next).expect("is valid");
     }
@@ -73,7 +65,7 @@ fn put_keeps_a_site_draining() {
 
 #[test]
 fn names_and_numbers_are_limited() {
-    let mut replica = cluster_of(SITES_SINCE.0);
+    let mut replica = cluster();
     let put_site: fn(&str) -> Change = |name| site(name, 0);
     for (put, limit) in [(put_site, limits::SITES), (policy, limits::GUARD_POLICIES)] {
         assert_eq!(change(&mut replica, put("a/b")), Err(RefusalKind::Invalid));
@@ -86,7 +78,7 @@ fn names_and_numbers_are_limited() {
 
 #[test]
 fn restore_takes_them_from_the_map_which_may_be_newer_than_the_snapshot() {
-    let mut replica = cluster_of(SITES_SINCE.0);
+    let mut replica = cluster();
     for next in [site("kept", 1), site("removed", 0), policy("deleted")] {
         change(&mut replica, next).expect("is valid");
     }

@@ -159,10 +159,6 @@ fn invalid_steps_are_rejected() {
     let mut replica = Replica::default();
     let invalid = Some(RefusalKind::Invalid);
     assert_eq!(replica.refusal(step(1, 0, begin(9, 10, false))), invalid);
-    assert_eq!(
-        crate::testing::min_cluster_version(&command(SPACE, step(1, 0, begin(9, 0, false)))).0,
-        9
-    );
     run(
         &mut replica,
         1,

@@ -1,8 +1,7 @@
 //! Tests of jobs whose partitions have no quorum.
 
-use types::epoch::PARTIAL_SETS_SINCE;
-
 use super::*;
+use crate::replay::PARTIAL_SETS_SINCE;
 
 fn world() -> World {
     World::new(PARTIAL_SETS_SINCE.0)
