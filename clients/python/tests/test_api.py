@@ -32,14 +32,21 @@ class FakeAgent:
     def __init__(self, test, endpoint, outboxes):
         self.client = Client([endpoint])
         self.outbox = queue.Queue()
-        self.outbox.put(pb.FromHost(hello=pb.HostHello(name=test.name, uid=test.uid, labels=test.labels)))
+        hello = pb.HostHello(name=test.name, uid=test.uid, labels=test.labels, protocol=5)
+        self.outbox.put(pb.FromHost(hello=hello))
         self.outboxes = outboxes
         outboxes.append(self.outbox)
-        self.inbox = self.client.attach_host(iter(self.outbox.get, None))
+        self.inbox = self.client.attach_host(iter(self.next_message, None))
         self.host = next(self.inbox).welcome.host
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
         test.addCleanup(self.stop)
+
+    def next_message(self):
+        try:
+            return self.outbox.get(timeout=0.5)
+        except queue.Empty:
+            return pb.FromHost()  # A heartbeat.
 
     def run(self):
         for message in self.inbox:
