@@ -20,5 +20,5 @@ check=(cargo-deny --locked --offline check --disable-fetch)
 if compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/*/crates" >/dev/null; then
     "${check[@]}" advisories
 else
-    scripts/skip.sh machine "cargo deny advisories" "the advisory database is absent; \`make advisories\` downloads it"
+    scripts/skip.sh machine "cargo deny advisories" "the advisory database is absent; \`scripts/check-dependencies.sh --fetch\` downloads it"
 fi

@@ -44,7 +44,7 @@ while IFS= read -r file; do
         clients/python/generate.py | clients/python/holdfast/__init__.py | clients/python/holdfast/client.py) ;;
         clients/python/tests/etcd3_check.py | clients/python/tests/test_client.py) ;;
         # The test runner, and the harness, which jepsen/failover imports.
-        tests/__main__.py | tests/suites.py | tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
+        tests/__main__.py | tests/suites.py | tests/parts.py | tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
         # Only mypy can run this test.
         clients/python/tests/typed_calls.py) files+=("$file"); sources+=("$file") ;;
         tests/* | */tests/*) files+=("$file") ;;

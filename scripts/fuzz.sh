@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # Runs coverage-guided fuzzing. Each target starts from the inputs in tests/fuzz and runs for RUNS executions or
-# SECONDS_EACH seconds. Failing inputs are written to tests/fuzz/found/TARGET. Inputs that reached new code are kept
+# TIME seconds. Failing inputs are written to tests/fuzz/found/TARGET. Inputs that reached new code are kept
 # in cargo's target directory for the next run.
 #
-# Usage: scripts/fuzz.sh [TARGET...]         RUNS=1000000 SECONDS_EACH=0 JOBS=2
+# Usage: scripts/fuzz.sh [TARGET...]         RUNS=1000000 or TIME=600, JOBS=2
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 : "${CARGO_TARGET_DIR:=$HOME/.cache/holdfast/target}"
 export CARGO_TARGET_DIR
-: "${RUNS:=1000000}" "${SECONDS_EACH:=0}" "${JOBS:=2}"
+[ -z "${TIME:-}" ] || RUNS=-1
+: "${RUNS:=1000000}" "${TIME:=0}" "${JOBS:=2}"
 work=$CARGO_TARGET_DIR/fuzz
 # Select the whole workspace, because a narrower selection would change features and recompile RocksDB.
 RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-guided.sh \
@@ -32,7 +33,7 @@ run() {
         if [ -d "$kept" ]; then inputs+=("$kept"); fi
     done
     mkdir -p "$found"
-    FUZZ_TARGET=$target "$work/fuzz-targets" -runs="$RUNS" -max_total_time="$SECONDS_EACH" -max_len=1024 \
+    FUZZ_TARGET=$target "$work/fuzz-targets" -runs="$RUNS" -max_total_time="$TIME" -max_len=1024 \
         -rss_limit_mb=1024 -timeout=10 -print_final_stats=1 -artifact_prefix="$found/" \
         "${inputs[@]}" >"$log" 2>&1 || status=$?
     rmdir --ignore-fail-on-non-empty "$found"
@@ -44,5 +45,5 @@ run() {
     return "$status"
 }
 export -f run
-export work RUNS SECONDS_EACH
+export work RUNS TIME
 printf '%s\n' "${targets[@]}" | xargs -P "$JOBS" -I{} bash -euo pipefail -c 'run {}'

@@ -50,8 +50,8 @@ for name in "${names[@]}"; do
             workloads=(--workloads services)
             ;;
         permit-not-counted | permit-expires | failures-not-counted | wave-skipped) workloads=(--workloads sites) ;;
-        lease-* | slot-clock-jumps) tiers=("") workloads=(--workloads lease,moves) ;;
-        ownership-unchecked) tiers=("") workloads=(--workloads moves,set,register) ;;
+        lease-* | slot-clock-jumps) tiers=("") workloads=(--workloads 'lease,moves') ;;
+        ownership-unchecked) tiers=("") workloads=(--workloads 'moves,set,register') ;;
         archive-gap-hidden) tiers=("") workloads=(--workloads archive --faults repository) ;;
         time-not-carried) tiers=("") workloads=(--workloads archive --faults delay) ;;
         membership-spin) tiers=("") workloads=(--workloads moves) ;;
@@ -61,7 +61,7 @@ for name in "${names[@]}"; do
         lost-shrinks-group | promoted-early | rebalance-ignores-zones | lost-node-removed | dead-voters-counted)
             tiers=("") workloads=(--workloads survival)
             ;;
-        term-restarts) tiers=("") workloads=(--workloads continuity,moves) ;;
+        term-restarts) tiers=("") workloads=(--workloads 'continuity,moves') ;;
         hint-by-term) tiers=(--messages) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         promoted-unfenced | restart-trusted | laggard-promoted)

@@ -18,7 +18,7 @@ if ! $cargo nextest --version >/dev/null 2>&1; then
     exec $cargo test --locked --workspace --no-fail-fast
 fi
 
-run=($cargo nextest run --locked --workspace --profile "$profile")
+run=("$cargo" nextest run --locked --workspace --profile "$profile")
 report=target/nextest/$profile/junit.xml
 rm -f "$report"
 "${run[@]}" && exit 0

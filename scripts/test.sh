@@ -7,20 +7,24 @@
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
+export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}
 make=(make --no-print-directory)
 
 finished() { echo "test: $1 finished after $((SECONDS / 60)) min $((SECONDS % 60)) s"; }
 
-"${make[@]}" deps-test test-binaries
+"${make[@]}" deps-test
+scripts/cargo.sh build --profile test --locked --workspace --lib --bins --examples --tests
 finished "the build"
 
-make+=(--assume-old={deps,deps-test,test-binary,released-programs,chaos-programs})
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-nice -n 19 "${make[@]}" check test-doc >"$log" 2>&1 &
+{
+    nice -n 19 "${make[@]}" --assume-old={deps,deps-test,test-binary} check
+    nice -n 19 python3 -m tests --no-install doc
+} >"$log" 2>&1 &
 checks=$!
 status=0
-"${make[@]}" test-scripts test-compat test-manual test-compose test-chaos || status=$?
+HOLDFAST_BIN=$CARGO_TARGET_DIR/debug/holdfast python3 -m tests scripts compat manual compose chaos || status=$?
 finished "the suites that wait"
 echo "test: waiting for the lints and the documentation tests"
 wait $checks || status=$?
@@ -28,5 +32,5 @@ cat "$log"
 finished "the lints"
 [ $status = 0 ] || exit $status
 
-"${make[@]}" test-rust
+python3 -m tests --no-install rust
 finished "the Rust tests"

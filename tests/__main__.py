@@ -1,7 +1,7 @@
 """Runs test suites, after installing and building what they need. Without a name, it lists them.
 
 A name is SUITE, SUITE.MODULE, SUITE.MODULE.CLASS or SUITE.MODULE.CLASS.TEST, or the full name that unittest
-prints. With HOLDFAST_BIN set, that binary is tested and nothing is built.
+prints. With HOLDFAST_BIN set, that binary is tested, and the runner builds nothing.
 """
 
 from __future__ import annotations
@@ -16,41 +16,22 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.integration import isolation
-from tests.suites import ROOT, SUITES, Isolation, Suite
+from tests.suites import (
+    CARGO,
+    LONG_SUITES,
+    OTHER_SUITES,
+    ROOT,
+    SHORT_SUITES,
+    SUITES,
+    Isolation,
+    Suite,
+    select,
+)
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/holdfast/target").absolute()
 TOOLS = TARGET.parent / "tools"
 # The exit status of unittest, from Python 3.12, if no test has matched.
 NO_TESTS = 5
-
-
-def select(names: list[str]) -> dict[str, list[str]]:
-    """Returns the names for unittest, by suite. Raises LookupError for a name that no suite has."""
-    selection: dict[str, list[str]] = {}
-    for name in names:
-        first, _, rest = name.partition(".")
-        if name in SUITES:
-            selection.setdefault(name, []).extend(SUITES[name].modules())
-            continue
-        candidates = [name, f"{SUITES[first].package}.{rest}"] if first in SUITES else [name]
-        matches = [
-            (suite_name, candidate)
-            for candidate in candidates
-            for suite_name, suite in SUITES.items()
-            if has_module_of(suite, candidate)
-        ]
-        if not matches:
-            raise LookupError(f"there is no suite or module {name}; `python3 -m tests` lists the suites")
-        suite_name, full_name = matches[0]
-        selection.setdefault(suite_name, []).append(full_name)
-    return selection
-
-
-def has_module_of(suite: Suite, name: str) -> bool:
-    if not name.startswith(f"{suite.package}."):
-        return False
-    module = name.removeprefix(f"{suite.package}.").partition(".")[0]
-    return ROOT.joinpath(*suite.package.split("."), f"{module}.py").exists()
 
 
 def install(suite: Suite) -> None:
@@ -61,7 +42,7 @@ def install(suite: Suite) -> None:
 def build(suite: Suite) -> None:
     if suite.builds:
         subprocess.check_call(["scripts/install-deps.sh", "build"])
-        cargo = ["scripts/cargo.sh", "build", "--profile", "test", "--locked", "--workspace"]
+        cargo = [CARGO, "build", "--profile", "test", "--locked", "--workspace"]
         subprocess.check_call([*cargo, *suite.builds.split()])
 
 
@@ -78,7 +59,10 @@ def run_isolated(name: str, settings: Isolation, commands: list[list[str]]) -> l
     if obstacle := isolation.obstacle(programs, SUITES[name].installs):
         kind, reason = obstacle
         return [subprocess.call(["scripts/skip.sh", kind, name, reason])]
-    variables = {"HOLDFAST_TEST_DEADLINE": str(settings.deadline_seconds)}
+    variables = {
+        "HOLDFAST_TEST_DEADLINE": str(settings.deadline_seconds),
+        "HOLDFAST_TEST_RELEASES": str(TARGET.parent / "releases"),
+    }
     for variable, script in settings.variables.items():
         variables[variable] = subprocess.check_output([script], text=True).strip()
     return [isolation.isolate(command, variables) for command in commands]
@@ -87,6 +71,9 @@ def run_isolated(name: str, settings: Isolation, commands: list[list[str]]) -> l
 def run_suite(name: str, tests: list[str], patterns: list[str]) -> bool:
     """Returns whether the tests have passed."""
     suite = SUITES[name]
+    if suite.command:
+        environment = {**os.environ, "HOLDFAST_TEST_SUITE": name}
+        return subprocess.call(["bash", "-euo", "pipefail", "-c", suite.command], env=environment) == 0
     python = str(TOOLS / "python-client/bin/python") if suite.uses_client else sys.executable
     unittest = [python, "-m", "unittest", *(f"-k={pattern}" for pattern in patterns)]
     if suite.isolation:
@@ -99,6 +86,15 @@ def run_suite(name: str, tests: list[str], patterns: list[str]) -> bool:
     return set(statuses) in ({0}, {0, NO_TESTS})
 
 
+def list_suites() -> None:
+    print("usage: python3 -m tests [-k PATTERN] SUITE[.MODULE[.CLASS[.TEST]]]...")
+    groups = {"In make test": SHORT_SUITES, "In make test-integration": LONG_SUITES, "Others": OTHER_SUITES}
+    for heading, suites in groups.items():
+        print(f"\n{heading}:")
+        for name, suite in suites.items():
+            print(f"  {name:18}{suite.summary}{'; needs root' if suite.needs_root else ''}")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python3 -m tests", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME")
@@ -106,25 +102,30 @@ def main() -> int:
     parser.add_argument("--no-install", action="store_true", help="do not install missing programs")
     arguments = parser.parse_intermixed_args()
     if not arguments.names:
-        for name, suite in SUITES.items():
-            print(f"{name:16}{suite.summary}{'; needs root' * suite.needs_root}")
+        list_suites()
         return 0
     try:
         selection = select(arguments.names)
     except LookupError as error:
         parser.error(str(error))
+    if arguments.k and (commands := [name for name in selection if SUITES[name].command]):
+        parser.error(f"-k selects Python tests, and {commands[0]} has none")
 
     given_binary = os.environ.get("HOLDFAST_BIN")
     # Debian installs nginx in /usr/sbin.
     inherited_path = f"{Path.home()}/.cargo/bin:{os.environ['PATH']}:/usr/sbin"
-    os.environ["HOLDFAST_BIN"] = os.path.abspath(given_binary or TARGET / "debug/holdfast")
+    binary = os.path.abspath(given_binary or TARGET / "debug/holdfast")
+    os.environ["CARGO_TARGET_DIR"] = str(TARGET)
     os.chdir(ROOT)
     # The cgroups and the directory of an isolated suite are removed after SIGTERM too.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     failed = []
     for name, tests in selection.items():
         suite = SUITES[name]
-        os.environ["PATH"] = inherited_path
+        os.environ.update(PATH=inherited_path, HOLDFAST_BIN=binary)
+        if not suite.builds and not given_binary:
+            # Its command may build another profile, and must then test that binary.
+            del os.environ["HOLDFAST_BIN"]
         try:
             if not arguments.no_install:
                 install(suite)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+CARGO = "scripts/cargo.sh"
 
 
 @dataclass(frozen=True)
@@ -21,12 +22,16 @@ class Isolation:
 
 @dataclass(frozen=True)
 class Suite:
+    """Either Python tests or a shell command."""
+
     summary: str
-    # Its modules test_*.py are the suite.
-    package: str
+    # The package whose modules test_*.py are the suite.
+    package: str = ""
+    # Bash runs it in the repository's root, with CARGO_TARGET_DIR set.
+    command: str = ""
     # Groups of scripts/install-deps.sh.
     installs: str = ""
-    # Cargo's target selection.
+    # Cargo's target selection. Unless it is empty, HOLDFAST_BIN names the binary.
     builds: str = "--bin holdfast"
     # The tests import this checkout's Python client.
     uses_client: bool = False
@@ -34,16 +39,32 @@ class Suite:
     uses_postgres: bool = False
     # JOBS modules run at a time.
     is_parallel: bool = False
-    # Nothing is installed for other users, who skip the suite.
+    # Nothing is installed for other users, who cannot run the suite.
     needs_root: bool = False
     isolation: Isolation | None = None
 
     def modules(self) -> list[str]:
+        if not self.package:
+            return []
         directory = ROOT.joinpath(*self.package.split("."))
         return [f"{self.package}.{path.stem}" for path in sorted(directory.glob("test_*.py"))]
 
 
-SUITES = {
+def script(summary: str, command: str, installs: str = "build") -> Suite:
+    """A command that builds its own programs."""
+    return Suite(summary, command=command, installs=installs, builds="")
+
+
+def chaos(summary: str, arguments: str) -> Suite:
+    command = f"scripts/test-chaos.sh {arguments}"
+    programs = "--bin holdfast --bin jepsen --lib"
+    return Suite(summary, command=command, installs="chaos", builds=programs, needs_root=True)
+
+
+# `make test` runs these, and `make check`.
+SHORT_SUITES = {
+    "rust": script("the unit and end-to-end tests", "scripts/test-rust.sh short", installs="build test"),
+    "doc": script("the examples in the crates' documentation", f"{CARGO} test --locked --workspace --doc"),
     "scripts": Suite("the test runners, and the list of skipped tests", "scripts.tests", builds=""),
     "compat": Suite(
         "what the releases stored, and the names and client programs of the previous one",
@@ -53,6 +74,82 @@ SUITES = {
         is_parallel=True,
     ),
     "manual": Suite("the commands of the README's tour and of the manual", "tests.manual", installs="test"),
+    "compose": Suite(
+        "docker-compose.yml, with killed containers", command='scripts/test-compose.sh "$HOLDFAST_BIN"'
+    ),
+    "chaos": chaos(
+        "30 s of killed controllers and power loss",
+        "--workload kv,register,set --nemesis power,kill --nodes 3 --time 30s --rate 20",
+    ),
+}
+
+# `make test-integration` runs these, divided into the parts of tests/parts.py.
+LONG_SUITES = {
+    "build": Suite(
+        "the test programs install, and the binary builds and starts",
+        command='"$HOLDFAST_BIN" --version',
+        installs="test",
+    ),
+    "long": script(
+        "the Rust tests that need minutes: crash points, regression seeds and the largest histories",
+        "scripts/test-rust.sh long",
+        installs="build test",
+    ),
+    "rustdoc": script(
+        "the documentation of all crates, without a warning",
+        f"RUSTDOCFLAGS='-D warnings' {CARGO} doc --locked --workspace --no-deps",
+    ),
+    # Those that use the test profile come first, because the last build wins.
+    "demos": script(
+        "every demo, with an outage of 40 s",
+        "make --keep-going demo-elastic demo-zones demo demo-outage demo-redis OUTAGE=40",
+    ),
+    # Only faults whose effect is nearly always observed, because two minutes inject each just a few times.
+    "chaos-secure": chaos(
+        "all workloads under mixed faults, with TLS and authorization",
+        "--secure --workload all --nodes 3 --time 2m --gap 500 2500 --rate 20"
+        " --nemesis clock,cut,full,kill,loss,members,pause,power,reset,restart,slow,wipe",
+    ),
+    # The logs are short, so that successors need a full state transfer even on a slow machine.
+    "chaos-voters": chaos(
+        "destroyed and replaced controllers in a secure cluster with five voters",
+        "--secure --workload kv,register,set --nodes 6 --voters 5 --zones 3 --partitions 2 --time 2m"
+        " --log-entries 50 --gap 500 2500 --rate 10 --nemesis cut,destroy,kill,members,pause,power",
+    ),
+    "chaos-entities": chaos(
+        "killed, paused and cut off entity members and controllers",
+        "--secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10"
+        " --nemesis cut,kill,pause,member-cut,member-kill,member-pause,member-restart",
+    ),
+    "chaos-archive": chaos(
+        "moves of namespaces and restores to random times under faults",
+        "--workload archive,balancer,moves --nodes 3 --partitions 2 --time 1m --rate 20"
+        " --nemesis cut,kill,pause,power,repository",
+    ),
+    "sim-archive": Suite(
+        "simulated moves and restores to random times, with two seeds",
+        command='"$CARGO_TARGET_DIR/debug/sim" --seeds 2..4 --jobs "${JOBS:-2}"'
+        " --workloads archive,balancer,moves --faults kill,cut,repository,speed",
+        builds="--bin sim",
+    ),
+    "upgrade": Suite(
+        "a rolling upgrade from the previous release under load; builds that release once",
+        command='scripts/test-upgrade.sh "$HOLDFAST_BIN"',
+        installs="test recipes",
+    ),
+    "install-packages": script(
+        "the tarball and the Debian package, outside the checkout",
+        'make build; scripts/test-install.sh "$CARGO_TARGET_DIR/dist/holdfast" tarball deb lintian',
+        installs="build test packages",
+    ),
+    "install-clients": Suite(
+        "the Python client from git and from a wheel, and the packages of the client crates",
+        command='scripts/test-install.sh "$HOLDFAST_BIN" python cargo-package',
+        installs="test",
+    ),
+    "install-cargo": Suite(
+        "`cargo install` from git", command='scripts/test-install.sh "$HOLDFAST_BIN" cargo-install'
+    ),
     "examples": Suite(
         "the examples that no other suite runs",
         "tests.integration.demos",
@@ -129,3 +226,77 @@ SUITES = {
         ),
     ),
 }
+
+# These run only when they are named. Environment variables set their extent.
+OTHER_SUITES = {
+    "sim-messages": script(
+        "Raft alone in the simulator, for ten times as long per seed: SEEDS=0..200",
+        f"{CARGO} build --profile sim --locked --workspace --bin sim;"
+        ' "$CARGO_TARGET_DIR/sim/sim" --messages --seeds "${SEEDS:-0..200}" --jobs "${JOBS:-2}"',
+    ),
+    "rollouts": script(
+        "the invariants of rollouts on model hosts: SEEDS=0..200",
+        'HOLDFAST_SEEDS="${SEEDS:-0..200}" make unit CRATE=planner FILTER="rollout_model --nocapture"',
+    ),
+    "injected-bugs": script(
+        "each injected bug, which the simulator must find: SEEDS=0..500", "scripts/injected-bugs.sh"
+    ),
+    "fuzz": script(
+        'coverage-guided fuzzing: RUNS=1000000 or TIME=seconds for each of TARGETS="commands ..."',
+        "scripts/fuzz.sh ${TARGETS:-}",
+    ),
+    "mutants": script(
+        "mutation tests, with cargo-mutants: SHARD=0/20 of CRATES", "scripts/mutants.sh ${CRATES:-}"
+    ),
+    "second-opinion": script(
+        "our linearizability checker against porcupine-rs on a million histories",
+        "manifest=--manifest-path=tests/checker/second-opinion/Cargo.toml;"
+        f" {CARGO} fmt $manifest -- --check; {CARGO} test --release --locked $manifest",
+    ),
+    "chaos-failover": Suite(
+        "FAILOVERS=100 failovers each of Redis, PostgreSQL and MariaDB",
+        command="status=0; for recipe in redis postgres mariadb; do"
+        ' jepsen/run-failover chaos $recipe --holdfast "$HOLDFAST_BIN" --failovers "${FAILOVERS:-100}"'
+        " || status=$?; done; exit $status",
+        installs="chaos recipes databases",
+        needs_root=True,
+    ),
+    "recovery": Suite(
+        "how long requests pause after each kind of fault: ROUNDS=20",
+        command="status=0; for load in 1 64 '64 --probers 64 --every 20'; do"
+        ' jepsen/run recovery --partitions $load --rounds "${ROUNDS:-20}" || status=$?; done; exit $status',
+        builds="",
+        needs_root=True,
+    ),
+    "screenshots": Suite(
+        "takes the console's screenshots in docs/images",
+        command='"$CARGO_TARGET_DIR/../tools/python-client/bin/python"'
+        " -m tests.integration.console.screenshots docs/images",
+        installs="console",
+    ),
+}
+
+SUITES = SHORT_SUITES | LONG_SUITES | OTHER_SUITES
+
+
+def select(names: list[str]) -> dict[str, list[str]]:
+    """Returns the names for unittest, by suite. Raises LookupError for a name that no suite has."""
+    selection: dict[str, list[str]] = {}
+    for name in names:
+        if name in SUITES:
+            selection.setdefault(name, []).extend(SUITES[name].modules())
+        else:
+            suite, test = resolve(name)
+            selection.setdefault(suite, []).append(test)
+    return selection
+
+
+def resolve(name: str) -> tuple[str, str]:
+    """Returns the suite and the full name of a module, a class or a test."""
+    for suite_name, suite in SUITES.items():
+        for prefix in [f"{suite.package}.", f"{suite_name}."]:
+            rest = name.removeprefix(prefix)
+            module = ROOT.joinpath(*suite.package.split("."), f"{rest.partition('.')[0]}.py")
+            if suite.package and name.startswith(prefix) and module.exists():
+                return suite_name, f"{suite.package}.{rest}"
+    raise LookupError(f"there is no suite or module {name}; `python3 -m tests` lists the suites")

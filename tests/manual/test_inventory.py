@@ -133,8 +133,8 @@ class InventoryTest(unittest.TestCase):
         targets = set(re.findall(r"^(demo[\w-]*):", makefile, re.MULTILINE))
         named = set(re.findall(r"\bmake (demo[\w-]*)", manual()))
         self.assertEqual(named - targets, set(), "the manual names these, but the Makefile lacks them")
-        suite = " ".join(re.findall(r"^test-demos:([^#\n]*)", makefile, re.MULTILINE)).split()
-        self.assertEqual(targets - set(suite), set(), "add these to test-demos in the Makefile")
+        suite = SUITES["demos"].command.split()
+        self.assertEqual(targets - set(suite), set(), "add these to the suite `demos` in tests/suites.py")
 
     def test_every_example_has_a_test(self):
         text = manual()

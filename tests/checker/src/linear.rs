@@ -25,7 +25,7 @@
 //!
 //! # Validation
 //!
-//! The unit tests compare this checker with a brute-force search, and `make second-opinion` compares it with
+//! The unit tests compare this checker with a brute-force search, and the suite `second-opinion` compares it with
 //! porcupine-rs. That test is a separate workspace in `second-opinion/`: the dependencies of porcupine-rs
 //! (criterion, regex, rayon) take a minute to build and would change the features of serde and regex-automata
 //! in test builds only, so most of the workspace would be built twice.

@@ -4,7 +4,7 @@
 //! The same targets run in two ways:
 //!
 //! - [`blind`]: up to a million deterministic mutations per target in a regular build, run by `make test`.
-//! - `fuzz-targets`: coverage-guided fuzzing with libFuzzer, through `make fuzz-targets`.
+//! - `fuzz-targets`: coverage-guided fuzzing with libFuzzer, through `python3 -m tests fuzz`.
 //!
 //! Inputs that found a bug are saved in `found/TARGET/`, and inputs that reached new code in
 //! `corpus/TARGET/`. `make test` replays both.

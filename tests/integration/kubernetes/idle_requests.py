@@ -1,7 +1,7 @@
 """Counts the API requests of an idle agent and operator with 5 Pods and with 500.
 
-Run it with `make bench-kubernetes`. The API server has no kubelets, so this stands in for them, and for the
-`exec` that launches a program. The count leaves out `exec`, logs and watches.
+Run it with `python3 -m tests kubernetes.idle_requests`. The API server has no kubelets, so this stands in for
+them, and for the `exec` that launches a program. The count leaves out `exec`, logs and watches.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ from tests.compat.harness import skip, until
 from tests.integration.kubernetes import image
 from tests.integration.kubernetes.installed import (
     CHART,
-    CONTROLLERS,
     INSTANCES,
     OWN,
     Installed,
@@ -30,24 +29,23 @@ class ReleasedChartTest(InstalledTest):
 
     def install_release(self):
         """Installs the released chart with its own binary."""
-        released = os.environ.get("HOLDFAST_OLDER")
-        if not released:
-            skip(
-                "machine",
-                self.id(),
-                f"set HOLDFAST_OLDER to the binary of {RELEASE}, which make test-upgrade builds",
-            )
+        cached = Path(os.environ["HOLDFAST_TEST_RELEASES"], RELEASE, "holdfast")
+        released = Path(os.environ.get("HOLDFAST_OLDER") or cached)
+        if not released.exists():
+            skip("program", self.id(), f"{released} is missing; `make test-upgrade` builds {RELEASE}")
         directory, cluster = self.sandbox.dir, self.cluster
         archive = subprocess.check_output(["git", "archive", RELEASE, "deploy/helm"], cwd=CHART.parents[2])
         subprocess.run(["tar", "--extract"], input=archive, cwd=directory, check=True)
-        built = image.build(directory / "image", Path(released), name=f"{image.REPOSITORY}:{RELEASE}")
+        built = image.build(directory / "image", released, name=f"{image.REPOSITORY}:{RELEASE}")
         cluster.import_image("east-1", built)
         shutil.rmtree(directory / "image")
         settings = f"--set=image.tag={RELEASE}"
-        self.installed.helm("install", "--create-namespace", settings, chart=directory / "deploy/helm/holdfast")
+        self.installed.helm(
+            "install", "--create-namespace", settings, chart=directory / "deploy/helm/holdfast"
+        )
         self.installed.log_in()
         cluster.wait_chart()
-        return Path(released)
+        return released
 
     def test_redis_keeps_running_through_the_upgrade(self):
         cluster, sandbox = self.cluster, self.sandbox
