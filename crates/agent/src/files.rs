@@ -1,16 +1,15 @@
 //! Small checksummed files that are replaced atomically, even across a power failure.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_file::WriteOptions;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Length of the checksum at the start of each file.
 const HASH_BYTES: usize = 8;
-/// Extension of a file that is still being written.
-const TEMP_EXTENSION: &str = "new";
 const CORRUPT_EXTENSION: &str = "corrupt";
 
 /// Failure to read or write one of the agent's files.
@@ -43,23 +42,21 @@ pub fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) 
 
 /// Atomically and durably writes a message to `path`.
 pub fn write(path: &Path, message: &impl Message) -> Result<(), FileError> {
-    replace(path, message, File::sync_all).map_err(io_error("write", path))?;
-    sync_parent(path)
+    holdfast_file::replace(path, sealed(message), WriteOptions::default()).map_err(io_error("write", path))
 }
 
 /// Atomically writes a message that need not survive a power failure.
 pub fn write_unsynced(path: &Path, message: &impl Message) -> io::Result<()> {
-    replace(path, message, |_| Ok(()))
+    let options = WriteOptions {
+        skip_sync: true,
+        ..WriteOptions::default()
+    };
+    holdfast_file::replace(path, sealed(message), options)
 }
 
-fn replace(path: &Path, message: &impl Message, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
+fn sealed(message: &impl Message) -> Vec<u8> {
     let body = message.encode_to_vec();
-    let temporary = path.with_extension(TEMP_EXTENSION);
-    let mut file = File::create(&temporary)?;
-    file.write_all(&xxh3_64(&body).to_le_bytes())?;
-    file.write_all(&body)?;
-    sync(&file)?;
-    fs::rename(&temporary, path)
+    [&xxh3_64(&body).to_le_bytes()[..], &body].concat()
 }
 
 /// Reads a message. Returns `None` if the file does not exist.

@@ -13,12 +13,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use holdfast_client::{Client, Error};
+use holdfast_file::WriteOptions;
 use parking_lot::Mutex;
 use prost::Message;
 use proto::v1::{ResolveSecretsRequest, SecretRef};
@@ -39,8 +40,6 @@ const MEMORY_DIRECTORY: &str = "/dev/shm";
 const DISK_DIRECTORY: &str = "secret-values";
 /// Name of the directory of the files, within an instance's directory of secrets.
 pub const VALUES: &str = "values";
-/// Name under which a file is written before it replaces one of those.
-const TEMPORARY: &str = "new";
 /// Maximum total size of an instance's earlier values that are still masked.
 const MAX_EARLIER_BYTES: usize = 256 * 1024;
 
@@ -176,8 +175,7 @@ impl SecretValues {
         for (secret, value) in self.each().filter(|(secret, _)| secret.file && secret.reload) {
             let path = file_path(dir, secret);
             if !fs::read(&path).is_ok_and(|old| old == *value) {
-                write_private(&dir.join(TEMPORARY), value, user)?;
-                fs::rename(dir.join(TEMPORARY), path)?;
+                write_private(&path, value, user)?;
             }
         }
         Ok(())
@@ -189,20 +187,15 @@ pub fn file_path(dir: &Path, secret: &SecretRef) -> PathBuf {
     dir.join(VALUES).join(&secret.variable)
 }
 
-/// Replaces a file by one that only `user` can read. If that user is unknown or out of reach, the driver says so.
+/// Atomically replaces a file by one that only `user` can read, without a sync. If that user is unknown or out of reach, the
+/// driver says so.
 pub fn write_private(path: &Path, content: &[u8], user: &str) -> io::Result<()> {
-    // If this fails, so does the creation.
-    let _ = fs::remove_file(path);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o400)
-        .open(path)?;
-    file.write_all(content)?;
-    user::lookup(user)
-        .ok()
-        .flatten()
-        .map_or(Ok(()), |user| user.chown(path))
+    let options = WriteOptions {
+        mode: Some(0o400),
+        owner: user::lookup(user).ok().flatten().map(|user| user.ids()),
+        skip_sync: true,
+    };
+    holdfast_file::replace(path, content, options)
 }
 
 /// What the agent has of one instance's secrets.
@@ -350,10 +343,7 @@ fn file_name((space, id): InstanceKey) -> String {
 fn write_to_disk(dir: &Path, key: InstanceKey, values: &SecretValues) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let path = dir.join(file_name(key));
-    write_private(&path, &values.encode_to_vec(), "")?;
-    [&path, dir]
-        .into_iter()
-        .try_for_each(|synced| fs::File::open(synced)?.sync_all())
+    holdfast_file::replace(&path, values.encode_to_vec(), WriteOptions::with_mode(0o400))
 }
 
 /// Any user can create files next to the copy, so only one of the agent's own is accepted.

@@ -193,7 +193,7 @@ fn load_tls(files: TlsFiles) -> Result<Tls, Error> {
 fn read_token(path: &Path) -> Result<HeaderValue, Error> {
     let origin = format!("the token file {}", path.display());
     let text =
-        std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot read {origin}: {error}")))?;
+        holdfast_file::read(path).map_err(|error| invalid(format!("cannot read {origin}: {error}")))?;
     bearer(&text, &origin)
 }
 

@@ -10,7 +10,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the endpoints in a file for [`Client::following`](crate::Client::following). A missing file has none.
 pub fn read_endpoints(file: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let text = holdfast_file::read(file).unwrap_or_default();
     text.split_whitespace().map(str::to_owned).collect()
 }
 

@@ -146,10 +146,11 @@ fn remove_invalid(table: &mut Table, origin: &str, errors: &mut Vec<String>) {
 }
 
 fn read(path: &Path) -> Result<Table> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = holdfast_file::read(path).map_err(|error| {
         Failure::usage(format!("cannot read configuration {}: {error}", path.display()))
             .with_hint("create one: holdfast config default > holdfast.toml")
     })?;
+    spec::limits::check_toml(&text).map_err(|error| Failure::usage(format!("{}:{error}", path.display())))?;
     toml::from_str(&text).map_err(|error| {
         Failure::usage(format!("{} is not valid TOML: {error}", path.display()))
             .with_hint("`holdfast config default` prints an example")
@@ -164,13 +165,11 @@ fn parse(table: Table) -> std::result::Result<Config, String> {
 /// Parses a TOML value, and falls back to a string.
 fn literal(text: &str) -> Value {
     let line = format!("value = {text}");
-    match toml::from_str::<Table>(&line)
-        .ok()
+    let within_limits = spec::limits::check_toml(&line).ok();
+    let table = within_limits.and_then(|()| toml::from_str::<Table>(&line).ok());
+    table
         .and_then(|mut table| table.remove("value"))
-    {
-        Some(value) => value,
-        None => Value::String(text.to_owned()),
-    }
+        .unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
 /// Sets `section.key`.

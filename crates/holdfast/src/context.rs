@@ -16,12 +16,13 @@ pub use self::bundle::Bundle;
 use crate::config::variables;
 use crate::failure::{Failure, Result};
 use holdfast_client::Credentials;
+use holdfast_file::WriteOptions;
 use holdfast_tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// The variable that holds the path of the file.
@@ -134,7 +135,8 @@ impl ContextFile {
         if !path.is_file() {
             return Err(invalid("it is not a regular file".to_owned()));
         }
-        let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+        let text = holdfast_file::read(path).map_err(|error| invalid(error.to_string()))?;
+        spec::limits::check_toml(&text).map_err(|error| invalid(format!("line {error}")))?;
         toml::from_str(&text).map_err(|error| {
             // The parser's own report quotes the line, which may hold a token.
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
@@ -175,17 +177,7 @@ fn lock_directory(path: &Path) -> io::Result<File> {
 
 /// Atomically replaces a file with one that only its owner can read.
 pub fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_added_extension("tmp");
-    // A crash may have left one behind.
-    let _ = std::fs::remove_file(&temporary);
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)
+    holdfast_file::replace(path, text, WriteOptions::with_mode(0o600))
 }
 
 #[cfg(test)]

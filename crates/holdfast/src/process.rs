@@ -1,7 +1,8 @@
 //! Signals, PID files, and child processes that exit with their parent. Uses `unsafe` because the standard
 //! library can neither signal another process nor set the parent-death signal.
 
-use std::io::{self, Write};
+use holdfast_file::WriteOptions;
+use std::io;
 use std::path::Path;
 
 /// Requests a graceful shutdown.
@@ -59,11 +60,7 @@ pub fn tie_to_parent(command: &mut tokio::process::Command) {
 
 /// Writes a PID file atomically.
 pub fn write_pid(path: &Path, pid: u32) -> io::Result<()> {
-    let fresh = path.with_extension(format!("new-{}", std::process::id()));
-    let mut file = std::fs::File::create(&fresh)?;
-    writeln!(file, "{pid}")?;
-    file.sync_all()?;
-    std::fs::rename(&fresh, path)
+    holdfast_file::replace(path, format!("{pid}\n"), WriteOptions::default())
 }
 
 /// Reads a PID file, if it exists and is valid.

@@ -49,7 +49,7 @@ pub struct Following {
 
 /// Whether a CA file follows the controllers'.
 pub fn is_managed(ca: &Path) -> bool {
-    std::fs::read_to_string(ca).is_ok_and(|text| text.starts_with(MANAGED))
+    holdfast_file::read(ca).is_ok_and(|text| text.starts_with(MANAGED))
 }
 
 /// The content of a CA file that follows the controllers'.
@@ -60,7 +60,7 @@ pub fn managed_authorities(authorities: &str) -> String {
 /// Writes a CA file that follows the controllers', unless it is up to date.
 pub fn write_authorities(ca: &Path, authorities: &str) -> Result<(), pki::Error> {
     let text = managed_authorities(authorities);
-    if std::fs::read_to_string(ca).is_ok_and(|old| old == text) {
+    if holdfast_file::read(ca).is_ok_and(|old| old == text) {
         return Ok(());
     }
     pki::write_atomically(ca, &text, 0o644)
@@ -182,8 +182,8 @@ impl Renewal {
     pub async fn poll(&mut self) -> Outcome<Duration> {
         let current = self.certificate()?;
         let request = v1::RenewCertificateRequest {
-            certificate: holdfast_tls::certificates_only(&std::fs::read_to_string(&self.cert)?),
-            signing_request: pki::Key::from_pem(&std::fs::read_to_string(&self.key)?)?.request()?,
+            certificate: holdfast_tls::certificates_only(&holdfast_file::read(&self.cert)?),
+            signing_request: pki::Key::from_pem(&holdfast_file::read(&self.key)?)?.request()?,
         };
         let renewed = match &self.issuing {
             Some(config) => issue_locally(config, &current, &request)?,

@@ -105,11 +105,7 @@ impl Keyring {
 
     /// Parses the contents of a keyring file.
     pub fn parse(text: &str) -> Result<Keyring, Error> {
-        let lines = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim)
-            .zip(1..);
+        let lines = text.lines().map(str::trim).zip(1..);
         let keys = lines
             .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
             .map(|(line, number)| {
@@ -127,7 +123,7 @@ impl Keyring {
 
     /// Reads a keyring file.
     pub fn load(path: &Path) -> Result<Keyring, Error> {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+        let text = holdfast_file::read(path).map_err(|error| error.to_string());
         let parsed = text.and_then(|text| Keyring::parse(&text).map_err(|error| error.to_string()));
         parsed.map_err(|cause| Error::Read {
             path: path.display().to_string(),
@@ -202,7 +198,12 @@ mod tests {
     fn file_allows_comments_and_windows_conventions_and_errors_reveal_nothing() {
         let line = Keyring::generate_line();
         let text = format!("\u{feff}# primary\r\n\r\n {} \r\n", line.trim());
-        assert_eq!(Keyring::parse(&text), Keyring::parse(&line));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [utf16, text.into_bytes()] {
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(Keyring::load(file.path()), Keyring::parse(&line));
+        }
         assert_eq!(Keyring::parse("# nothing\n"), Err(Error::Empty));
         assert_eq!(Keyring::parse(&format!("{line}c2hvcnQ=")), Err(Error::Syntax(2)));
         assert!(!format!("{:?}", Keyring::parse(&line)).contains(line.trim()));

@@ -2,14 +2,15 @@
 //! responds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use env::Env;
 use holdfast_client::v1;
+use holdfast_file::WriteOptions;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -137,16 +138,8 @@ impl CacheFile {
 
     /// Atomically and durably replaces the file with an encoded message.
     pub fn write(&self, content: &[u8]) -> io::Result<()> {
-        let temporary = self.path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.set_permissions(fs::Permissions::from_mode(0o600))?;
-        file.write_all(&xxh3_64(content).to_le_bytes())?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &self.path)?;
-        self.path
-            .parent()
-            .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+        let sealed = [&xxh3_64(content).to_le_bytes()[..], content].concat();
+        holdfast_file::replace(&self.path, sealed, WriteOptions::with_mode(0o600))
     }
 }
 

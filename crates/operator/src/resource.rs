@@ -99,7 +99,7 @@ impl Resource<'_> {
         let mut file = self.spec.service.clone();
         check_order(&file, "spec.service")?;
         file.insert("name".to_owned(), self.service_name().into());
-        let parsed = spec::parse(&Value::Object(file).to_string(), Syntax::Yaml).map_err(|errors| {
+        let parsed = spec::parse(&Value::Object(file).to_string(), Syntax::Json).map_err(|errors| {
             let each = errors.iter().map(|error| match error.field.as_str() {
                 field if field.is_empty() || error.message.starts_with("unknown field") => {
                     format!("spec.service: {}", error.message)

@@ -9,12 +9,12 @@ mod names;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use holdfast_file::WriteOptions;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose, PublicKeyData};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -189,13 +189,13 @@ impl Authority {
     /// Reads `DIR/ca.key`, and its certificate from `DIR/ca.crt`, which may be a bundle.
     pub fn load(dir: &Path) -> Result<Authority, Error> {
         let (cert_path, key_path) = paths(dir, CA_NAME)?;
-        let bundle = fs::read_to_string(&cert_path).map_err(file_error("read", &cert_path))?;
+        let bundle = holdfast_file::read(&cert_path).map_err(file_error("read", &cert_path))?;
         Authority::load_key(&key_path, bundle)
     }
 
     /// Reads a key, whose certificate must be in `bundle`.
     pub fn load_key(path: &Path, bundle: String) -> Result<Authority, Error> {
-        let key = fs::read_to_string(path).map_err(file_error("read", path))?;
+        let key = holdfast_file::read(path).map_err(file_error("read", path))?;
         Authority::from_pem(bundle, key)
             .map_err(|error| Error::Invalid(format!("cannot use {}: {error}", path.display())))
     }
@@ -447,19 +447,7 @@ pub fn paths(dir: &Path, name: &str) -> Result<(PathBuf, PathBuf), Error> {
 /// Replaces a file atomically. A symbolic link stays, and its target is replaced.
 pub fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
-    let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    let written = write().inspect_err(|_| drop(fs::remove_file(&temporary)));
-    written.map_err(file_error("write", path))
+    holdfast_file::replace(path, text, WriteOptions::with_mode(mode)).map_err(file_error("write", path))
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {

@@ -20,9 +20,7 @@ pub fn templates(spec: &v1::Spec, document: &Document) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (component, spec) in parts(spec) {
         for (name, file) in &spec.files {
-            if let Err(error) = minijinja::Environment::new().template_from_str(&file.template) {
-                let number = error.line().unwrap_or(1);
-                let detail = error.detail().unwrap_or("invalid syntax");
+            if let Err(jinja::SyntaxError { line: number, detail }) = jinja::check(&file.template) {
                 let error = FieldError::new(
                     &path(component, &format!("files.{name}.template")),
                     format!("syntax error in line {number} of the template: {detail}"),

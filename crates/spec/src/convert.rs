@@ -100,7 +100,8 @@ impl File {
 
     /// Converts from the API's specification, which has no name or namespace.
     pub fn from_spec(spec: &v1::Spec) -> File {
-        let spec = spec.clone();
+        let mut spec = spec.clone();
+        policy::fold_into_bake(&mut spec);
         let components = spec.components.into_iter().map(File::from_component);
         let service = File {
             external: some(spec.external),
@@ -190,7 +191,7 @@ impl From<Placement> for v1::Placement {
         let preemptible = placement.preemptible;
         v1::Placement {
             labels: placement.labels.unwrap_or_default(),
-            spread_by: placement.spread_by.unwrap_or_default(),
+            spread_by: String::new(),
             spread: placement.spread.unwrap_or_default(),
             colocate_with: placement.colocate_with.unwrap_or_default(),
             separate_from: placement.separate_from.unwrap_or_default(),
@@ -206,8 +207,7 @@ impl From<v1::Placement> for Placement {
         let preemptible = placement.preemptible;
         Placement {
             labels: some(placement.labels),
-            spread_by: some(placement.spread_by),
-            spread: some(placement.spread),
+            spread: some(placement.spread).or(some(placement.spread_by).map(|label| vec![label])),
             colocate_with: some(placement.colocate_with),
             separate_from: some(placement.separate_from),
             host_grace: time(placement.host_grace_ms),

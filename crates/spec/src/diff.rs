@@ -1,9 +1,9 @@
 //! Field-by-field differences between two specifications, by the field names of a service file.
 
-use crate::file::{File, Ordered, RENAMED_FIELDS};
+use crate::file::{File, Ordered};
 use crate::parse::child;
 use holdfast_api::v1;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Change {
     /// The field's path in a service file.
-    #[serde(serialize_with = "stable_name")]
     pub field: String,
     pub before: Value,
     pub after: Value,
-}
-
-/// Serializes a renamed field by its original path, because scripts depend on JSON output.
-fn stable_name<S: Serializer>(field: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    let original = RENAMED_FIELDS
-        .iter()
-        .find_map(|(new, old)| Some(format!("{old}{}", field.strip_prefix(new)?)));
-    serializer.serialize_str(original.as_deref().unwrap_or(field))
 }
 
 /// Returns the fields that differ, sorted by path.

@@ -1,6 +1,5 @@
 //! Errors in service files, and suggestions for unknown fields.
 
-use crate::file::RENAMED_FIELDS;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -109,19 +108,9 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// Suggests the closest of the backquoted names in `expected`, or lists them all. Omits deprecated aliases.
+/// Suggests the closest of the backquoted names in `expected`, or lists them all.
 fn suggest(name: &str, expected: &str) -> String {
-    let is_alias = |name: &str| {
-        RENAMED_FIELDS
-            .iter()
-            .any(|(_, old)| old.rsplit('.').next() == Some(name))
-    };
-    let known: Vec<&str> = expected
-        .split('`')
-        .skip(1)
-        .step_by(2)
-        .filter(|name| !is_alias(name))
-        .collect();
+    let known: Vec<&str> = expected.split('`').skip(1).step_by(2).collect();
     let similarity = |known: &str| {
         if SYNONYMS.contains(&(name, known)) {
             1.0

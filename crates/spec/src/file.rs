@@ -29,14 +29,6 @@ use policy::sites;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Fields that also accept a deprecated name, as (current path, deprecated path).
-pub const RENAMED_FIELDS: [(&str, &str); 4] = [
-    ("instances.target.custom", "instances.target.own"),
-    ("readiness.unready_timeout", "readiness.patience"),
-    ("traffic.queue_size", "traffic.held"),
-    ("traffic.queue_timeout", "traffic.held_for"),
-];
-
 /// The fields that only a component has.
 pub const COMPONENT_FIELDS: [&str; 9] = [
     "data_version",
@@ -193,7 +185,6 @@ pub struct Target {
     pub latency: Option<Millis>,
     #[serde(deserialize_with = "non_zero")]
     pub jobs: Option<Thousandths>,
-    #[serde(alias = "own")]
     pub custom: Option<BTreeMap<String, Thousandths>>,
 }
 
@@ -219,7 +210,7 @@ pub struct Readiness {
     pub failures: Option<u32>,
     #[serde(deserialize_with = "non_zero")]
     pub deadline: Option<Millis>,
-    #[serde(alias = "patience", deserialize_with = "non_zero")]
+    #[serde(deserialize_with = "non_zero")]
     pub unready_timeout: Option<Millis>,
 }
 
@@ -227,7 +218,6 @@ pub struct Readiness {
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Placement {
     pub labels: Option<BTreeMap<String, String>>,
-    pub spread_by: Option<String>,
     pub spread: Option<Vec<String>>,
     pub colocate_with: Option<Vec<String>>,
     pub separate_from: Option<Vec<String>>,
@@ -281,7 +271,6 @@ pub struct Update {
     pub canary: Option<Canary>,
     pub waves: Option<Vec<String>>,
     pub gate: Option<TrafficGate>,
-    pub min_healthy_time: Option<Millis>,
     pub concurrency: Option<Concurrency>,
 }
 
@@ -315,9 +304,9 @@ pub struct Traffic {
     pub balance: v1::Balance,
     pub affinity: Option<String>,
     pub drain: Option<Millis>,
-    #[serde(alias = "held", deserialize_with = "non_zero")]
+    #[serde(deserialize_with = "non_zero")]
     pub queue_size: Option<u32>,
-    #[serde(alias = "held_for", deserialize_with = "non_zero")]
+    #[serde(deserialize_with = "non_zero")]
     pub queue_timeout: Option<Millis>,
     #[serde(deserialize_with = "non_zero")]
     pub weight: Option<u32>,

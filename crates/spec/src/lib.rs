@@ -10,6 +10,7 @@ mod diff;
 mod error;
 mod file;
 mod foreign;
+pub mod limits;
 mod lists;
 mod node;
 mod parse;
@@ -31,6 +32,7 @@ use holdfast_api::v1;
 use parse::Document;
 use prost::Message;
 use source::Source;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// An example service file that documents every field of a service without components.
@@ -49,8 +51,8 @@ pub const ENTITIES_EXAMPLE: &str = include_str!("../../../examples/services/enti
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
     Toml,
-    /// YAML, which includes JSON.
     Yaml,
+    Json,
 }
 
 /// A validated service file.
@@ -117,8 +119,9 @@ pub fn load(path: &Path) -> Result<Loaded, Error> {
         errors,
     };
     let mut documents = documents.map_err(|error| invalid(vec![error]))?;
+    let mut expander = recipe::Expander::new(path.parent());
     for document in &mut documents {
-        recipe::expand(document, path.parent()).map_err(|error| invalid(vec![error]))?;
+        expander.expand(document).map_err(|error| invalid(vec![error]))?;
     }
     Ok(Loaded {
         definitions: validate_all(&documents).map_err(invalid)?,
@@ -131,7 +134,8 @@ pub fn load(path: &Path) -> Result<Loaded, Error> {
 /// validation errors. It reads no other file, so only built-in recipes are available.
 pub fn parse(text: &str, syntax: Syntax) -> Result<Definition, Vec<FieldError>> {
     let mut documents = Document::parse(text, syntax).map_err(|error| vec![error])?;
-    recipe::expand(&mut documents[0], None).map_err(|error| vec![error])?;
+    let expanded = recipe::Expander::new(None).expand(&mut documents[0]);
+    expanded.map_err(|error| vec![error])?;
     match documents.get(1) {
         Some(second) => Err(vec![
             second.locate(FieldError::new("", "expected only one service")),
@@ -141,15 +145,12 @@ pub fn parse(text: &str, syntax: Syntax) -> Result<Definition, Vec<FieldError>> 
 }
 
 fn validate_all(documents: &[Document]) -> Result<Vec<Definition>, Vec<FieldError>> {
-    let mut definitions = Vec::<Definition>::new();
+    let mut definitions = Vec::new();
+    let mut names = BTreeSet::new();
     let mut errors = Vec::new();
     for document in documents {
         match validate(document) {
-            Ok(new)
-                if definitions
-                    .iter()
-                    .any(|old| old.namespace == new.namespace && old.name == new.name) =>
-            {
+            Ok(new) if !names.insert((new.namespace.clone(), new.name.clone())) => {
                 let text = format!("service {} is defined twice", new.name);
                 errors.push(document.locate(FieldError::new("name", text)));
             }
@@ -214,7 +215,8 @@ fn definition(mut file: File) -> Result<Definition, FieldError> {
     let generate_secrets = file.generate_secrets.take().unwrap_or_default();
     let spec = file.into_spec()?;
     let machine = to_machine(&spec);
-    let is_unused = |name: &&String| machine.secrets().all(|secret| secret.name != **name);
+    let used: BTreeSet<&String> = machine.secrets().map(|secret| &secret.name).collect();
+    let is_unused = |name: &&String| !used.contains(name);
     if let Some(unused) = generate_secrets.iter().find(is_unused) {
         let text = format!("the service does not use a secret named {unused:?}");
         return Err(FieldError::new("generate_secrets", text));

@@ -3,10 +3,11 @@
 
 use crate::FieldError;
 use crate::node::Node;
-use crate::parse::child;
+use crate::parse::{FieldLines, child};
+use std::collections::BTreeSet;
 
 /// Converts the lists in a service or a component at `path`, and renames the paths in `lines` to match.
-pub fn to_tables(node: Node, path: &str, lines: &mut [(String, usize)]) -> Result<Node, FieldError> {
+pub fn to_tables(node: Node, path: &str, lines: &mut FieldLines) -> Result<Node, FieldError> {
     let Node::Table(mut fields) = node else {
         return Ok(node);
     };
@@ -33,15 +34,13 @@ fn to_table(
     items: Vec<Node>,
     is_ports: bool,
     path: &str,
-    lines: &mut [(String, usize)],
+    lines: &mut FieldLines,
 ) -> Result<Node, FieldError> {
     let mut entries: Vec<(String, Node)> = Vec::new();
+    let mut names = BTreeSet::new();
     for (index, item) in items.into_iter().enumerate() {
         let indexed = format!("{path}[{index}]");
-        let line = lines
-            .iter()
-            .find(|(known, _)| *known == indexed)
-            .map_or(1, |(_, line)| *line);
+        let line = lines.get(&indexed).unwrap_or(1);
         let error = |message: &str| FieldError {
             line,
             ..FieldError::new(&indexed, message)
@@ -50,7 +49,7 @@ fn to_table(
             .get("name")
             .and_then(Node::text)
             .ok_or_else(|| error("needs a `name`"))?;
-        if entries.iter().any(|(known, _)| known == name) {
+        if !names.insert(name.to_owned()) {
             return Err(error(&format!("the name `{name}` is used twice")));
         }
         let mut fields = item.fields().to_vec();
@@ -61,11 +60,7 @@ fn to_table(
             [(key, port)] if key == "port" => port.clone(),
             _ => return Err(error("expected only `name` and `port`")),
         };
-        for (known, _) in lines.iter_mut() {
-            if let Some(rest) = known.strip_prefix(&indexed) {
-                *known = child(path, name) + rest;
-            }
-        }
+        lines.rename(&indexed, &child(path, name))?;
         entries.push((name.to_owned(), value));
     }
     Ok(Node::Table(entries))

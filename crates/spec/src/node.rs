@@ -7,7 +7,7 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{Deserializer, Error as _, IntoDeserializer, Visitor};
 use serde_json::{Error, Value};
 
-/// A TOML or YAML value.
+/// A TOML, YAML or JSON value.
 #[derive(Clone, Debug, Default)]
 pub enum Node {
     #[default]
@@ -52,6 +52,19 @@ impl Node {
             Node::Scalar { text, .. } => Some(text),
             _ => None,
         }
+    }
+
+    /// Estimates the memory of a copy, in bytes.
+    pub fn weight(&self) -> usize {
+        const NODE_BYTES: usize = 100;
+        let field = |(name, value): &(String, Node)| NODE_BYTES + name.len() + value.weight();
+        NODE_BYTES
+            + match self {
+                Node::Null => 0,
+                Node::Scalar { text, .. } => text.len(),
+                Node::List(items) => items.iter().map(Node::weight).sum(),
+                Node::Table(fields) => fields.iter().map(field).sum(),
+            }
     }
 
     pub fn is_string(&self) -> bool {

@@ -2,14 +2,17 @@
 //!
 //! Validation runs after deserialization and reports field paths, so line numbers are looked up by path.
 
+mod json;
+mod lines;
+mod toml;
+mod yaml;
+
 use crate::file::COMPONENT_FIELDS;
 use crate::node::Node;
 use crate::{FieldError, File, Syntax, lists};
-use saphyr::{MarkedYaml, Scalar, YamlData, YamlLoader};
-use serde_json::Number;
+use holdfast_file::FILE_BYTES;
+pub use lines::{FieldLines, LineIndex};
 use std::sync::Arc;
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
 
 /// Tables whose keys the user chooses and whose values are text.
 const TEXT_TABLES: [&str; 3] = ["environment", "settings", "placement.labels"];
@@ -23,61 +26,54 @@ pub struct Document {
     syntax: Syntax,
     /// The text of the whole file.
     text: Arc<str>,
-    /// The path and line of every field and list item.
-    lines: Vec<(String, usize)>,
+    index: Arc<LineIndex>,
+    lines: FieldLines,
+}
+
+/// A document as the loader of its syntax returns it.
+#[derive(Default)]
+struct Tree {
+    root: Node,
+    lines: FieldLines,
 }
 
 impl Document {
-    /// Parses a file into at least one document. YAML may have several, or a list of services.
+    /// Parses a file into at least one document. YAML may have several, and YAML and JSON a list of services.
     pub fn parse(text: &str, syntax: Syntax) -> Result<Vec<Document>, FieldError> {
-        let shared: Arc<str> = text.into();
-        let empty = || Document {
-            root: Node::Null,
-            syntax,
-            text: shared.clone(),
-            lines: Vec::new(),
+        if text.len() > FILE_BYTES {
+            return Err(FieldError::at(
+                1,
+                format!("the file is larger than {} MiB", FILE_BYTES >> 20),
+            ));
+        }
+        let index = Arc::new(LineIndex::new(text));
+        let mut trees = match syntax {
+            Syntax::Toml => vec![toml::load(text, &index)?],
+            Syntax::Yaml => yaml::load(text)?,
+            Syntax::Json => json::load(text, &index)?,
         };
-        if syntax == Syntax::Toml {
-            let table = DeTable::parse(text).map_err(|error| {
-                let offset = error.span().map_or(0, |span| span.start);
-                syntax_error(text, line_at(text, offset), error.message())
-            })?;
-            let mut document = empty();
-            let root = Spanned::new(0..0, DeValue::Table(table.into_inner()));
-            let root = document.load_toml(text, "", 1, &root)?;
-            document.root = lists::to_tables(root, "", &mut document.lines)?;
-            return Ok(vec![document]);
+        trees.retain(|tree| !matches!(tree.root, Node::Null));
+        if trees.is_empty() {
+            trees.push(Tree::default());
         }
-        let text = join_surrogate_pairs(text);
-        let mut loader = YamlLoader::<MarkedYaml>::default();
-        loader.early_parse(false);
-        let scanned = saphyr_parser::Parser::new_from_str(&text).load(&mut loader, true);
-        if let Some(error) = scanned.as_ref().err().or(loader.error()) {
-            return Err(syntax_error(&text, error.marker().line(), error.info()));
-        }
-        let roots = loader
-            .into_documents()
-            .into_iter()
-            .flat_map(|root| match root.data {
-                YamlData::Sequence(services) => services,
-                YamlData::BadValue => Vec::new(),
-                _ => vec![root],
-            });
-        let mut documents = Vec::new();
-        for root in roots {
-            let mut document = empty();
-            let root = document.load_yaml("", root.span.start.line(), &root)?;
-            document.root = lists::to_tables(root, "", &mut document.lines)?;
-            if let Node::Table(fields) = &mut document.root {
+        let text: Arc<str> = text.into();
+        let document = |Tree { root, mut lines }| {
+            let mut root = lists::to_tables(root, "", &mut lines)?;
+            if let Node::Table(fields) = &mut root
+                && syntax != Syntax::Toml
+            {
                 // As in Docker Compose, such keys only hold anchors.
                 fields.retain(|(name, _)| !name.starts_with("x-"));
             }
-            documents.extend((!matches!(document.root, Node::Null)).then_some(document));
-        }
-        if documents.is_empty() {
-            documents.push(empty());
-        }
-        Ok(documents)
+            Ok(Document {
+                root,
+                syntax,
+                text: text.clone(),
+                index: index.clone(),
+                lines,
+            })
+        };
+        trees.into_iter().map(document).collect()
     }
 
     /// Deserializes the document.
@@ -131,9 +127,10 @@ impl Document {
         let name = path.rsplit('.').next().unwrap_or_default();
         let place = match (component_of(path), self.syntax) {
             (Some(component), Syntax::Toml) => format!("directly under [components.{component}]"),
-            (Some(component), Syntax::Yaml) => format!("directly under `{component}`"),
+            (Some(component), Syntax::Yaml | Syntax::Json) => format!("directly under `{component}`"),
             (None, Syntax::Toml) => "above the first table".to_owned(),
             (None, Syntax::Yaml) => "at the top level, without indentation".to_owned(),
+            (None, Syntax::Json) => "at the top level".to_owned(),
         };
         FieldError::new(path, format!("`{name}` belongs {place}"))
     }
@@ -147,7 +144,7 @@ impl Document {
         let line = [error.line + number, error.line + number - 1]
             .into_iter()
             .find(|line| {
-                let actual = self.text.lines().nth(line.saturating_sub(1));
+                let actual = self.index.line(&self.text, *line);
                 actual
                     .zip(wanted)
                     .is_some_and(|(actual, wanted)| actual.contains(wanted))
@@ -163,131 +160,8 @@ impl Document {
         let mut paths = std::iter::successors(Some(error.field.as_str()), |path| {
             (!path.is_empty()).then(|| &path[..path.rfind(['.', '[']).unwrap_or(0)])
         });
-        let line = paths
-            .find_map(|path| self.position(path))
-            .map_or(1, |index| self.lines[index].1);
+        let line = paths.find_map(|path| self.lines.get(path)).unwrap_or(1);
         FieldError { line, ..error }
-    }
-
-    fn position(&self, path: &str) -> Option<usize> {
-        self.lines.iter().position(|(known, _)| known == path)
-    }
-
-    fn load_toml(
-        &mut self,
-        text: &str,
-        path: &str,
-        line: usize,
-        value: &Spanned<DeValue<'_>>,
-    ) -> Result<Node, FieldError> {
-        self.lines.push((path.to_owned(), line));
-        let typed = text.get(value.span()).unwrap_or_default();
-        let out_of_range = || FieldError::at(line, format!("{typed} is out of range"));
-        Ok(match value.get_ref() {
-            DeValue::String(string) => {
-                let string = with_unix_newlines(path, typed).unwrap_or_else(|| string.to_string());
-                Node::scalar(&string, string.as_str())
-            }
-            DeValue::Integer(number) => {
-                let number = i64::from_str_radix(number.as_str(), number.radix());
-                Node::scalar(typed, number.map_err(|_| out_of_range())?)
-            }
-            DeValue::Float(number) => {
-                let finite = number.as_str().parse().ok().and_then(Number::from_f64);
-                Node::scalar(typed, finite.ok_or_else(out_of_range)?)
-            }
-            DeValue::Boolean(value) => Node::scalar(typed, *value),
-            DeValue::Datetime(time) => Node::scalar(&time.to_string(), time.to_string()),
-            DeValue::Array(items) => {
-                let items = items.iter().enumerate().map(|(index, item)| {
-                    let line = line_at(text, item.span().start);
-                    self.load_toml(text, &format!("{path}[{index}]"), line, item)
-                });
-                Node::List(items.collect::<Result<_, _>>()?)
-            }
-            DeValue::Table(table) => {
-                let mut fields: Vec<_> = table.iter().collect();
-                fields.sort_by_key(|(key, _)| key.span().start);
-                let fields = fields.into_iter().map(|(key, value)| {
-                    let name = key.get_ref().to_string();
-                    let line = line_at(text, key.span().start);
-                    let value = self.load_toml(text, &child(path, &name), line, value)?;
-                    Ok((name, value))
-                });
-                Node::Table(fields.collect::<Result<_, FieldError>>()?)
-            }
-        })
-    }
-
-    fn load_yaml(&mut self, path: &str, line: usize, node: &MarkedYaml<'_>) -> Result<Node, FieldError> {
-        self.lines.push((path.to_owned(), line));
-        let unsupported = || FieldError::at(line, "unsupported YAML tag or invalid value");
-        Ok(match &node.data {
-            YamlData::Representation(text, style, tag) => {
-                let known_tag = tag.as_ref().is_none_or(|tag| tag.is_yaml_core_schema());
-                let scalar = Scalar::parse_from_cow_and_metadata(text.clone(), *style, tag.as_ref());
-                match scalar.filter(|_| known_tag).ok_or_else(unsupported)? {
-                    Scalar::Null => Node::Null,
-                    Scalar::Boolean(value) => Node::scalar(text, value),
-                    Scalar::Integer(number) => Node::scalar(text, number),
-                    Scalar::FloatingPoint(number) if number.is_finite() => {
-                        Node::scalar(text, number.into_inner())
-                    }
-                    Scalar::FloatingPoint(_) | Scalar::String(_) => Node::scalar(text, text.as_ref()),
-                }
-            }
-            YamlData::Sequence(items) => {
-                let items = items.iter().enumerate().map(|(index, item)| {
-                    self.load_yaml(&format!("{path}[{index}]"), item.span.start.line(), item)
-                });
-                Node::List(items.collect::<Result<_, _>>()?)
-            }
-            YamlData::Mapping(fields) => self.load_yaml_mapping(path, fields.iter().collect())?,
-            YamlData::Tagged(..) | YamlData::Alias(_) | YamlData::BadValue | YamlData::Value(_) => {
-                return Err(unsupported());
-            }
-        })
-    }
-
-    /// Loads a mapping with its merge key, `<<`. Its own fields override merged ones, and earlier merged
-    /// mappings override later ones.
-    fn load_yaml_mapping(
-        &mut self,
-        path: &str,
-        entries: Vec<(&MarkedYaml<'_>, &MarkedYaml<'_>)>,
-    ) -> Result<Node, FieldError> {
-        let mut fields: Vec<(String, Node)> = Vec::new();
-        let mut merge = None;
-        for (key, value) in entries {
-            let line = key.span.start.line();
-            let YamlData::Representation(name, ..) = &key.data else {
-                return Err(FieldError::at(line, "a key must be a string; put it in quotes"));
-            };
-            if fields.iter().any(|(known, _)| known == name) {
-                return Err(FieldError::at(line, format!("duplicate key `{name}`")));
-            }
-            match &value.data {
-                YamlData::Mapping(_) if name == "<<" => {
-                    merge = Some((fields.len(), std::slice::from_ref(value)))
-                }
-                YamlData::Sequence(sources) if name == "<<" => merge = Some((fields.len(), sources)),
-                _ => fields.push((name.to_string(), self.load_yaml(&child(path, name), line, value)?)),
-            }
-        }
-        let (mut position, sources) = merge.unwrap_or_default();
-        for source in sources {
-            let line = source.span.start.line();
-            let Node::Table(merged) = self.load_yaml(path, line, source)? else {
-                return Err(FieldError::at(line, "`<<` merges only mappings"));
-            };
-            for field in merged {
-                if fields.iter().all(|(known, _)| *known != field.0) {
-                    fields.insert(position, field);
-                    position += 1;
-                }
-            }
-        }
-        Ok(Node::Table(fields))
     }
 }
 
@@ -308,17 +182,6 @@ fn syntax_error(text: &str, line: usize, message: &str) -> FieldError {
     }
 }
 
-/// Parses a multi-line TOML string as if the file had Unix line endings, because a shell takes a carriage return
-/// for part of a word. Returns `None` if it has none, and for the values in which the first release kept them.
-fn with_unix_newlines(path: &str, typed: &str) -> Option<String> {
-    let is_newer = ["components.", "setup", "overrides"]
-        .iter()
-        .any(|start| path.starts_with(start));
-    let applies = is_newer || ["command", "readiness.exec"].contains(&path);
-    let unix = (applies && typed.contains("\r\n")).then(|| typed.replace("\r\n", "\n"))?;
-    DeValue::parse(&unix).ok()?.get_ref().as_str().map(str::to_owned)
-}
-
 /// Returns the name of the component that contains a field.
 fn component_of(path: &str) -> Option<&str> {
     Some(path.strip_prefix("components.")?.split_once('.')?.0)
@@ -334,44 +197,25 @@ fn is_outer_field(path: &str) -> bool {
     !is_unknown && (component_of(path).is_some() || !COMPONENT_FIELDS.contains(&name))
 }
 
-/// JSON escapes a character beyond U+FFFF as two UTF-16 units, which is the one way in which it is not YAML.
-fn join_surrogate_pairs(text: &str) -> String {
-    let mut joined = text.to_owned();
-    if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() {
-        let pairs = text
-            .match_indices("\\u")
-            .filter_map(|(at, _)| text.get(at..at + 12));
-        for pair in pairs {
-            if let Ok(character @ '\u{10000}'..) = serde_json::from_str::<char>(&format!("\"{pair}\"")) {
-                joined = joined.replace(pair, &character.to_string());
-            }
-        }
-    }
-    joined
-}
-
 /// The path of the field `name` in the table at `path`.
 pub fn child(path: &str, name: &str) -> String {
     let dot = if path.is_empty() { "" } else { "." };
     format!("{path}{dot}{name}")
 }
 
-/// The line that contains a byte offset, starting at 1.
-fn line_at(text: &str, offset: usize) -> usize {
-    1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Syntax::{Toml, Yaml};
+    use Syntax::{Json, Toml, Yaml};
 
     #[test]
-    fn toml_and_yaml_give_the_same_values_and_lines() {
+    fn all_syntaxes_give_the_same_values_and_lines() {
         let toml = "name = \"web\"\ncommand = [\"a\",\n \"b\"]\n[ports]\nhttp = 10\nadmin = 0x10\n[restart]\nmax = 1\n";
         let yaml =
             "name: web\ncommand: [a,\n \"b\"]\nports:\n  http: 010\n  admin: 0x10\nrestart:\n  max: 1\n";
-        for (text, syntax) in [(toml, Toml), (yaml, Yaml)] {
+        let json = "{\"name\": \"web\",\n\"command\": [\"a\",\n \"b\"],\n\"ports\": {\n\"http\": 10,\n\"admin\": 16},\n\
+                    \"restart\": {\n\"max\": 1\n}}";
+        for (text, syntax) in [(toml, Toml), (yaml, Yaml), (json, Json)] {
             let document = Document::parse(text, syntax).expect("valid syntax").remove(0);
             for (field, line) in [
                 ("name", 1),
@@ -406,6 +250,12 @@ mod tests {
             (Yaml, "a: 1\n[b]: 2", 2),
             (Yaml, "a: 1\nb: !secret c", 2),
             (Yaml, "a: 1\n<<: [b]", 2),
+            (Yaml, "a: 1\nb: &b [*b]", 2),
+            (Yaml, "a: &a 1\n---\nb: *a", 3),
+            (Json, "{\"a\": 1,\n\"a\": 2}", 2),
+            (Json, "{\"a\": 1,\n}", 2),
+            (Json, "{\"a\":\n1ü}", 2),
+            (Json, "{}\n{}", 2),
         ] {
             assert_eq!(
                 Document::parse(text, syntax).expect_err(text).line,

@@ -6,6 +6,7 @@ use crate::source::Source;
 use crate::{Error, FieldError, Syntax, transcode};
 use holdfast_api::v1;
 use service_machine::policy::GuardPolicy;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// An example policy file.
@@ -22,7 +23,8 @@ pub fn load(path: &Path) -> Result<Vec<v1::GuardPolicy>, Error> {
 
 /// Parses and validates a policy file. YAML and JSON may define several policies.
 pub fn parse(text: &str, syntax: Syntax) -> Result<Vec<v1::GuardPolicy>, Vec<FieldError>> {
-    let mut policies = Vec::<v1::GuardPolicy>::new();
+    let mut policies = Vec::new();
+    let mut names = BTreeSet::new();
     for document in Document::parse(text, syntax).map_err(|error| vec![error])? {
         let invalid = |error| vec![document.locate(error)];
         let guard = serde_path_to_error::deserialize(&document.root);
@@ -31,7 +33,7 @@ pub fn parse(text: &str, syntax: Syntax) -> Result<Vec<v1::GuardPolicy>, Vec<Fie
         if policy.name.is_empty() {
             return Err(invalid(FieldError::new("name", "is required")));
         }
-        if policies.iter().any(|other| other.name == policy.name) {
+        if !names.insert(policy.name.clone()) {
             let text = format!("policy {} is defined twice", policy.name);
             return Err(invalid(FieldError::new("name", text)));
         }

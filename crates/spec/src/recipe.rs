@@ -15,10 +15,11 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::Syntax;
+use crate::limits::{FILE_KEY_BYTES, RECIPE_BYTES, RECIPE_ENTRIES};
 use crate::node::Node;
 use crate::parse::Document;
 use crate::source::Source;
-pub(crate) use expand::expand;
+pub(crate) use expand::Expander;
 
 /// The name of the manifest within a recipe's directory.
 pub const MANIFEST: &str = "recipe.toml";
@@ -33,6 +34,10 @@ pub struct Recipe {
     pub files: BTreeMap<String, String>,
     /// The manifest's components. The first is the one that a service file names.
     components: Vec<(String, Node)>,
+    /// The size of the other files, each counted once for every component that includes it.
+    included_bytes: usize,
+    /// The [`Node::weight`] of the manifest.
+    manifest_weight: usize,
 }
 
 /// The fields of `recipe.toml`.
@@ -172,7 +177,22 @@ impl Recipe {
             .flat_map(|(_, component)| included(component))
             .collect();
         names.extend(manifest.test.iter().map(|test| test.client.clone()));
+        if components.len().max(manifest.parameters.len()).max(names.len()) > RECIPE_ENTRIES {
+            return Err(format!(
+                "{name}/{MANIFEST} has more than {RECIPE_ENTRIES} components, parameters or files"
+            ));
+        }
+        let mut variables = manifest
+            .parameters
+            .values()
+            .flat_map(|parameter| &parameter.variable);
+        if variables.any(|variable| variable.len() > FILE_KEY_BYTES) {
+            return Err(format!(
+                "{name}/{MANIFEST} has a variable longer than {FILE_KEY_BYTES} bytes"
+            ));
+        }
         let mut files = BTreeMap::from([(MANIFEST.to_owned(), text)]);
+        let mut included_bytes = 0;
         for file in names {
             if file.contains('/') {
                 return Err(format!(
@@ -180,6 +200,13 @@ impl Recipe {
                 ));
             }
             let text = read(&file)?;
+            included_bytes += text.len();
+            if included_bytes > RECIPE_BYTES {
+                return Err(format!(
+                    "the files of {name} are larger than {} MiB",
+                    RECIPE_BYTES >> 20
+                ));
+            }
             files.insert(file, text);
         }
         Ok(Recipe {
@@ -187,6 +214,8 @@ impl Recipe {
             manifest,
             files,
             components,
+            included_bytes,
+            manifest_weight: document.root.weight(),
         })
     }
 

@@ -95,7 +95,12 @@ pub fn convert(path: &Path, name: Option<&str>) -> Result<Conversion, Error> {
 }
 
 fn convert_text(text: &str, name: Option<&str>, default_name: &str) -> Result<Conversion, Vec<FieldError>> {
-    let documents = Document::parse(text, Syntax::Yaml).map_err(|error| vec![error])?;
+    let syntax = if crate::source::is_json(text) {
+        Syntax::Json
+    } else {
+        Syntax::Yaml
+    };
+    let documents = Document::parse(text, syntax).map_err(|error| vec![error])?;
     if let Some(second) = documents.get(1) {
         return Err(vec![
             second.locate(FieldError::new("", "expected only one SkyServe service")),

@@ -3,6 +3,8 @@
 mod artifacts;
 mod components;
 mod entities;
+mod limits;
+mod saved_files;
 mod schema;
 mod sites;
 mod spellings;
@@ -73,7 +75,7 @@ fn reference_examples_have_every_field() {
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
     // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
     // `data_version`, `drill_every`, `host_names`, `position_survives_restart`, `quota` and `task`, so they are in comments
-    // too. `generate_secrets` is not part of a specification. The others are deprecated.
+    // too. `generate_secrets` is not part of a specification.
     assert_eq!(
         omitted,
         [
@@ -88,12 +90,10 @@ fn reference_examples_have_every_field() {
             "generate_secrets",
             "host_names",
             "max_backlog",
-            "min_healthy_time",
             "origin",
             "position_survives_restart",
             "quota",
             "request_retention",
-            "spread_by",
             "task",
             "tcp"
         ]
@@ -270,27 +270,26 @@ fn errors_name_line_and_field() {
 }
 
 #[test]
-fn deprecated_field_names_are_aliases() {
-    let spec = |[custom, unready_timeout, queue_size, queue_timeout]: [&str; 4]| {
-        let text = format!(
-            "name: web\ncommand: [a]\ninstances: {{min: 1, max: 2, target: {{{custom}: {{queue: 5}}}}}}\n\
-             readiness: {{exec: [b], {unready_timeout}: 1m}}\ntraffic: {{{queue_size}: 7, {queue_timeout}: 8s}}"
-        );
-        parse(&text, Yaml).expect("valid").spec
+fn stored_fields_without_a_key_are_shown_by_their_closest_one() {
+    let spec = |text: &str| parse(&format!("name: a\n{text}"), Yaml).expect(text).spec;
+    let file = |bake: &str, spread: &str| {
+        let fields = format!("command: [b], placement: {{{spread}}}");
+        [
+            format!("<<: {{{fields}}}\nupdate: {{waves: [], bake: {bake}}}"),
+            format!("update: {{waves: []}}\ncomponents: {{c: {{{fields}, update: {{bake: {bake}}}}}}}"),
+        ]
     };
-    let current = spec(["custom", "unready_timeout", "queue_size", "queue_timeout"]);
-    assert_eq!(current, spec(["own", "patience", "held", "held_for"]));
-    let json = serde_json::to_string(&changes(&minimal(), &current)).expect("JSON");
-    for field in [
-        "instances.target.own.queue",
-        "readiness.patience",
-        "traffic.held",
-        "traffic.held_for",
-    ] {
-        assert!(
-            json.contains(&format!("\"{field}\"")),
-            "{field} is missing in {json}"
-        );
+    for (before, after) in [("1s", "1m"), ("2m", "2m")] {
+        for (stored, shown) in file(before, "").iter().zip(file(after, "spread: [rack]")) {
+            let mut stored = spec(stored);
+            stored.plan.as_mut().expect("set").min_healthy_ms = 60_000;
+            let part = match stored.components.first_mut() {
+                Some(component) => component.spec.as_mut().expect("set"),
+                None => &mut stored,
+            };
+            part.placement.get_or_insert_default().spread_by = "rack".into();
+            assert_eq!(File::from_spec(&stored), File::from_spec(&spec(&shown)));
+        }
     }
 }
 

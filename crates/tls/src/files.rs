@@ -319,7 +319,8 @@ fn read_all(files: &TlsFiles) -> Result<Contents, Error> {
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(path).map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
+    let text = holdfast_file::read(path).map(String::into_bytes);
+    text.map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
 }
 
 fn unusable(path: &Path, cause: impl Display) -> Error {

@@ -12,6 +12,7 @@ mod jobs;
 mod messages;
 mod queries;
 mod ranges;
+mod service_files;
 mod snapshots;
 
 /// A fuzz target.
@@ -80,6 +81,11 @@ pub const TARGETS: &[Target] = &[
         name: "ranges",
         run: ranges::run,
         seeds: ranges::seeds,
+    },
+    Target {
+        name: "service_files",
+        run: service_files::run,
+        seeds: service_files::seeds,
     },
     Target {
         name: "snapshots",

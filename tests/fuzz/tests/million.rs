@@ -132,5 +132,6 @@ targets!(
     messages,
     queries,
     ranges,
+    service_files,
     snapshots
 );

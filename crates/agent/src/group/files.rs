@@ -12,12 +12,10 @@
 //! failure, so nothing here is synced to disk. A sandbox has copies, for an agent that takes over on another machine.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
-use minijinja::syntax::SyntaxConfig;
-use minijinja::value::Serde;
-use minijinja::{AutoEscape, UndefinedBehavior, Value};
+use holdfast_file::WriteOptions;
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -27,12 +25,6 @@ pub use crate::digests::{DIGESTS, RECONFIGURED, ROLE, STARTED, read_digest, writ
 use crate::store::{FILES, TOPOLOGY};
 use crate::variables::Environment;
 use crate::{secrets, volume};
-
-const TEMPORARY: &str = "new";
-
-/// Maximum number of instructions that one template executes, and the maximum size of its output.
-const TEMPLATE_FUEL: u64 = 2_000_000;
-const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The state of the rendered files.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -66,15 +58,18 @@ pub fn create(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
 /// Atomically replaces each file whose content has changed.
 pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
     fs::create_dir_all(dir.join(FILES))?;
+    let unsynced = WriteOptions {
+        skip_sync: true,
+        ..WriteOptions::default()
+    };
     let replace = |path: &Path, content: &[u8]| {
         if fs::read(path).is_ok_and(|old| old == content) {
             return Ok(());
         }
         match &input.owner {
-            Some(user) => secrets::write_private(&dir.join(TEMPORARY), content, user)?,
-            None => fs::write(dir.join(TEMPORARY), content)?,
+            Some(user) => secrets::write_private(path, content, user),
+            None => holdfast_file::replace(path, content, unsynced),
         }
-        fs::rename(dir.join(TEMPORARY), path)
     };
     replace(&dir.join(TOPOLOGY), &serde_json::to_vec(&input.topology)?)?;
     let mut rendered = RenderedFiles {
@@ -109,39 +104,11 @@ pub fn update(dir: &Path, input: &GroupInput) -> io::Result<RenderedFiles> {
 }
 
 fn render(name: &str, template: &str, input: &GroupInput) -> Result<Vec<u8>, String> {
-    let mut output = BoundedOutput(Vec::new());
-    let mut attempt = || {
-        let mut jinja = minijinja::Environment::new();
-        jinja.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build()?);
-        jinja.set_auto_escape_callback(|_| AutoEscape::None);
-        jinja.set_undefined_behavior(UndefinedBehavior::Strict);
-        jinja.set_fuel(Some(TEMPLATE_FUEL));
-        let context = Value::from(Serde(&TemplateContext {
-            topology: &input.topology,
-            env: &input.environment,
-        }));
-        let template = jinja.template_from_named_str(name, template)?;
-        template.render_captured_to(context, &mut output).map(drop)
+    let context = TemplateContext {
+        topology: &input.topology,
+        env: &input.environment,
     };
-    attempt().map_err(|error: minijinja::Error| holdfast_client::chain(&error))?;
-    Ok(output.0)
-}
-
-struct BoundedOutput(Vec<u8>);
-
-impl Write for BoundedOutput {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > MAX_FILE_BYTES {
-            return Err(io::Error::other(format!(
-                "the output exceeds {MAX_FILE_BYTES} bytes"
-            )));
-        }
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    jinja::render(name, template, &context).map_err(|error| holdfast_client::chain(&error))
 }
 
 #[cfg(test)]
@@ -184,11 +151,13 @@ mod tests {
     fn bad_names_and_templates_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}";
+        let chain = format!("{{{{ 1{} }}}}", "+1".repeat(100_000));
         for (name, template, reason) in [
             ("../started", "", "invalid file name"),
             ("a", "{{ missing }}", "undefined"),
             ("a", "{% if", "syntax"),
             ("a", endless, "fuel"),
+            ("a", &chain, "operators"),
             ("a", "{{ 'x' * 5000000 }}", "exceeds"),
         ] {
             let error = update(dir.path(), &input(name, template, 1))

@@ -292,7 +292,7 @@ impl CertificatesService {
             return Ok(String::new());
         };
         let read = move || {
-            let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+            let text = holdfast_file::read(path).map_err(|error| error.to_string())?;
             keyring::Keyring::parse(&text).map_err(|error| error.to_string())?;
             Ok::<_, String>(text)
         };

@@ -11,11 +11,8 @@ use holdfast_client::Options;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::io::{BufRead, Read};
+use std::io::IsTerminal;
 use std::path::PathBuf;
-
-/// Maximum length of the line that `--token-stdin` reads.
-const TOKEN_BYTES: u64 = 4096;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
@@ -240,10 +237,16 @@ fn changes(global: &Global, token_stdin: bool) -> Result<Context> {
                 "--token-stdin and --token-file cannot be used together",
             ));
         }
-        let mut line = String::new();
-        let read = std::io::stdin().lock().take(TOKEN_BYTES).read_line(&mut line);
-        read.map_err(|error| Failure::usage(format!("cannot read the token from stdin: {error}")))?;
-        let token = line.trim_start_matches('\u{feff}').trim();
+        let stdin = std::io::stdin();
+        // A person ends the token with Enter, not with the end of the input.
+        let text = if stdin.is_terminal() {
+            stdin.lines().next().unwrap_or(Ok(String::new()))
+        } else {
+            holdfast_file::read_from(stdin)
+        };
+        let text =
+            text.map_err(|error| Failure::usage(format!("cannot read the token from stdin: {error}")))?;
+        let token = text.lines().next().unwrap_or_default().trim();
         if !token.starts_with(TOKEN_PREFIX) {
             return Err(Failure::usage("the first line of stdin is not a service token")
                 .with_hint("`holdfast auth token create` prints one"));

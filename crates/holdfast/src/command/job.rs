@@ -10,7 +10,6 @@ use crate::output::{Output, Severity, Text, cell, date, word};
 use clap::Subcommand;
 use holdfast_client::{ServiceName, v1};
 use serde::Serialize;
-use std::io::Read;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
@@ -133,10 +132,8 @@ pub async fn run(session: Session, args: Args) -> Result {
 }
 
 fn from_input() -> Result<String> {
-    let mut text = String::new();
-    let read = std::io::stdin().read_to_string(&mut text);
-    read.map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-    Ok(text)
+    let text = holdfast_file::read_from(std::io::stdin());
+    text.map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))
 }
 
 fn table(output: &Output, jobs: &[v1::Job]) -> String {

@@ -11,7 +11,7 @@ use keyring::Keyring;
 use pki::{Authority, Kind, Validity};
 use serde::Serialize;
 use std::fs::OpenOptions;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -326,8 +326,11 @@ fn keygen(path: &Path, output: &Output) -> Result {
             .create(true)
             .mode(0o600)
             .open(path)?;
-        let mut text = String::new();
-        file.read_to_string(&mut text)?;
+        // Appending keeps the file's owner and access rules, but cannot change its encoding.
+        let text = holdfast_file::read_from(&file)?;
+        if !std::fs::read(path)?.ends_with(text.as_bytes()) {
+            return Err(std::io::Error::other("save it as UTF-8 first"));
+        }
         let separator = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {

@@ -64,7 +64,7 @@ pub struct Serving {
 impl Serving {
     /// Reads the token.
     pub fn config(self) -> Result<webhook::Config> {
-        let read = |path: PathBuf| match std::fs::read_to_string(&path) {
+        let read = |path: PathBuf| match holdfast_file::read(&path) {
             Ok(token) if token.trim().is_empty() => {
                 Err(Failure::usage(format!("{} is empty", path.display())))
             }

@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::os::unix::fs::DirBuilderExt;
 
-const MAX_BYTES: u64 = 1 << 20;
-
 /// Endpoints, and certificates and a key in PEM. It has no `Debug`, because of the key.
 #[derive(Serialize, Deserialize)]
 pub struct Bundle {
@@ -20,7 +18,9 @@ pub struct Bundle {
 impl Bundle {
     /// Parses the JSON of a bundle.
     pub fn read(input: impl Read) -> Result<Bundle> {
-        let parsed: Option<Bundle> = serde_json::from_reader(input.take(MAX_BYTES)).ok();
+        let text = holdfast_file::read_from(input)
+            .map_err(|error| Failure::usage(format!("cannot read the input: {error}")))?;
+        let parsed: Option<Bundle> = serde_json::from_str(&text).ok();
         let is_usable =
             |bundle: &Bundle| pki::Key::from_pem(&bundle.key).is_ok() && !bundle.endpoints.is_empty();
         parsed

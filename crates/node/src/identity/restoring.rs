@@ -19,9 +19,9 @@ const STORES: [&str; 2] = ["log", "partitions"];
 /// Entries that an unused directory may contain.
 const IGNORED_ENTRIES: [&str; 2] = ["LOCK", "lost+found"];
 
-/// Whether `name` is one of `files`, or the temporary file for one.
+/// Whether `name` is one of `files`, or a temporary file. Up to format 15, those are named `FILE.new`.
 fn is_one_of(files: &[&str], name: &str) -> bool {
-    files.contains(&name.strip_suffix(".new").unwrap_or(name))
+    files.contains(&name.strip_suffix(".new").unwrap_or(name)) || holdfast_file::is_temporary(name)
 }
 
 impl DataDir {

@@ -166,7 +166,10 @@ fn directory_is_unusable_until_restore_finishes() {
     let data = DataDir::lock(path).expect("locked");
     data.begin_restore().expect("empty");
     std::fs::create_dir(&log).expect("created");
-    std::fs::write(path.join("identity.new"), "truncated").expect("written");
+    let temporary = ["identity.new", ".holdfast-a1B2c3.tmp"].map(|name| path.join(name));
+    for file in &temporary {
+        std::fs::write(file, "truncated").expect("written");
+    }
     for _ in 0..2 {
         assert!(matches!(
             data.identity(),
@@ -175,7 +178,7 @@ fn directory_is_unusable_until_restore_finishes() {
         let created = data.create(&IDENTITY, &first_start());
         assert!(matches!(created, Err(IdentityError::IncompleteRestore(_))));
         data.begin_restore().expect("the restore starts from scratch");
-        assert!(!log.exists() && !path.join("identity.new").exists());
+        assert!(!log.exists() && !temporary.iter().any(|file| file.exists()));
         std::fs::create_dir(&log).expect("created");
     }
     data.finish_restore(&IDENTITY).expect("written");

@@ -133,10 +133,7 @@ impl File {
             lines.push("sites = [\"trial\", \"east\"]".to_owned());
         }
         if !self.waves.is_empty() {
-            lines.push(format!(
-                "update.waves = {:?}\nupdate.min_healthy_time = \"{BAKE_MS}ms\"",
-                self.waves
-            ));
+            lines.push(format!("update.waves = {:?}", self.waves));
         }
         lines.extend(match self.guard {
             Guard::None => None,

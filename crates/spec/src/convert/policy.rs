@@ -98,20 +98,15 @@ impl From<v1::Budgets> for Concurrency {
 impl Update {
     /// Converts the fields that apply to the whole service, and removes them.
     pub(super) fn take_plan(&mut self, has_components: bool) -> Result<Option<v1::PlanRules>, FieldError> {
-        let fields = (
-            self.waves.take(),
-            self.min_healthy_time.take(),
-            self.concurrency.take(),
-            self.gate.take(),
-        );
-        let Some((entries, min_healthy_time, concurrency, gate)) = some(fields) else {
+        let fields = (self.waves.take(), self.concurrency.take(), self.gate.take());
+        let Some((entries, concurrency, gate)) = some(fields) else {
             return Ok(None);
         };
         Ok(Some(v1::PlanRules {
             waves: waves(&entries.unwrap_or_default(), has_components)
                 .map_err(|error| error.within("update"))?,
             gate: gate.map(Into::into),
-            min_healthy_ms: ms(min_healthy_time),
+            min_healthy_ms: 0,
             concurrency: concurrency.map(v1::Budgets::from).and_then(some),
         }))
     }
@@ -120,12 +115,11 @@ impl Update {
         let Some(plan) = plan else {
             return self;
         };
+        // Empty rules differ from none, so they need a key.
+        let placeholder = (plan == v1::PlanRules::default()).then(Vec::new);
         Update {
-            waves: format_waves(&plan.waves, has_components),
+            waves: format_waves(&plan.waves, has_components).or(placeholder),
             gate: plan.gate.map(Into::into),
-            // Empty rules differ from none, so they need a key.
-            min_healthy_time: (plan.min_healthy_ms != 0 || plan == v1::PlanRules::default())
-                .then_some(Millis(plan.min_healthy_ms)),
             concurrency: plan.concurrency.map(Into::into),
             ..self
         }
@@ -153,6 +147,24 @@ impl From<v1::TrafficGate> for TrafficGate {
             max_latency_increase: gate.max_latency_increase_ppm.map(Percent),
             min_requests: some(gate.min_requests),
         }
+    }
+}
+
+/// No key of a file stands for `min_healthy_ms`, which a stored specification may have. Moves it into each `bake` that is
+/// shorter, so that a file made from the specification waits at least as long between waves.
+pub(super) fn fold_into_bake(spec: &mut v1::Spec) {
+    let plan = spec.plan.as_mut();
+    let wait_ms = plan.map_or(0, |plan| std::mem::take(&mut plan.min_healthy_ms));
+    if wait_ms == 0 {
+        return;
+    }
+    let components = spec
+        .components
+        .iter_mut()
+        .filter_map(|component| component.spec.as_mut());
+    for update in components.map(|spec| &mut spec.update).chain([&mut spec.update]) {
+        let update = update.get_or_insert_default();
+        update.bake_ms = update.bake_ms.max(Some(wait_ms));
     }
 }
 

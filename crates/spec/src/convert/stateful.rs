@@ -61,7 +61,6 @@ impl File {
         let plan_fields = [
             ("update.waves", self.update.waves.is_some()),
             ("update.gate", self.update.gate.is_some()),
-            ("update.min_healthy_time", self.update.min_healthy_time.is_some()),
             ("update.concurrency", self.update.concurrency.is_some()),
         ];
         let plan_field = plan_fields.iter().find(|(_, is_set)| *is_set);

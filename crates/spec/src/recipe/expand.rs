@@ -3,77 +3,119 @@
 //! A parameter's value is never evaluated by a template or a shell. It becomes an environment variable, a reference to a secret,
 //! or a quoted assignment in `parameters.sh`.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
 
 use super::{Kind, Parameter, Recipe, included};
 use crate::FieldError;
+use crate::limits::{RECIPE_ENTRIES, RECIPE_EXPANSION_BYTES};
 use crate::node::Node;
 use crate::parse::{Document, child};
 
 /// The file with the parameters that have no variable, and with `true` for each secret that is set.
 const PARAMETERS: &str = "parameters.sh";
 
-/// Expands the recipes of a document. `base` is the directory of its file, if it may refer to others.
-pub fn expand(document: &mut Document, base: Option<&Path>) -> Result<(), FieldError> {
-    if document.root.get("recipe").is_some() {
-        return Err(document.locate(FieldError::new("recipe", "belongs under [components.NAME]")));
-    }
-    let has_user = document.root.get("user").is_some();
-    let mut components = document
-        .root
-        .get("components")
-        .map_or(&[][..], Node::fields)
-        .to_vec();
-    let mut is_changed = false;
-    for index in 0..components.len() {
-        let (name, own) = &mut components[index];
-        let Some(reference) = take(own, "recipe") else {
-            continue;
-        };
-        let path = child("components", name);
-        let expanded = expand_component(&reference, name, own, base);
-        for (name, mut defaults) in expanded.map_err(|error| document.locate(error.within(&path)))? {
-            if has_user {
-                take(&mut defaults, "user");
-            }
-            match components.iter_mut().find(|(known, _)| *known == name) {
-                Some((_, own)) => *own = merge(defaults, std::mem::take(own)),
-                None => components.push((name, defaults)),
-            }
+/// Expands the recipes of one file's documents, within [`RECIPE_EXPANSION_BYTES`].
+pub struct Expander<'a> {
+    base: Option<&'a Path>,
+    /// The recipes that have been loaded, by their reference.
+    recipes: BTreeMap<String, Recipe>,
+    expanded_bytes: usize,
+}
+
+impl Expander<'_> {
+    /// `base` is the directory of the file, if it may refer to others.
+    pub fn new(base: Option<&Path>) -> Expander<'_> {
+        Expander {
+            base,
+            recipes: BTreeMap::new(),
+            expanded_bytes: 0,
         }
-        is_changed = true;
     }
-    if is_changed {
-        set(&mut document.root, &["components"], Node::Table(components));
+
+    pub fn expand(&mut self, document: &mut Document) -> Result<(), FieldError> {
+        if document.root.get("recipe").is_some() {
+            return Err(document.locate(FieldError::new("recipe", "belongs under [components.NAME]")));
+        }
+        let has_user = document.root.get("user").is_some();
+        let mut components = document
+            .root
+            .get("components")
+            .map_or(&[][..], Node::fields)
+            .to_vec();
+        let mut is_changed = false;
+        for index in 0..components.len() {
+            let is_too_many = components.len() > RECIPE_ENTRIES;
+            let (name, own) = &mut components[index];
+            let Some(reference) = take(own, "recipe") else {
+                continue;
+            };
+            if is_too_many {
+                let text = format!("there are more than {RECIPE_ENTRIES}");
+                return Err(document.locate(FieldError::new("components", text)));
+            }
+            let path = child("components", name);
+            let recipe = self
+                .admit(&reference, own)
+                .map_err(|text| FieldError::new("recipe", text));
+            let expanded = recipe.and_then(|recipe| expand_component(recipe, name, own));
+            for (name, mut defaults) in expanded.map_err(|error| document.locate(error.within(&path)))? {
+                if has_user {
+                    take(&mut defaults, "user");
+                }
+                match components.iter_mut().find(|(known, _)| *known == name) {
+                    Some((_, own)) => *own = merge(defaults, std::mem::take(own)),
+                    None => components.push((name, defaults)),
+                }
+            }
+            is_changed = true;
+        }
+        if is_changed {
+            set(&mut document.root, &["components"], Node::Table(components));
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Loads a component's recipe, and counts what it will expand to. Any of its components may get a copy of each parameter.
+    fn admit(&mut self, reference: &Node, own: &Node) -> Result<&Recipe, String> {
+        let reference = reference.text().ok_or("expected a recipe's name or directory")?;
+        let recipe = match self.recipes.entry(reference.to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Recipe::find(reference, self.base)?),
+        };
+        let each_component = recipe.manifest_weight + own.weight();
+        self.expanded_bytes += recipe.included_bytes + recipe.components.len() * each_component;
+        if self.expanded_bytes > RECIPE_EXPANSION_BYTES {
+            let limit = RECIPE_EXPANSION_BYTES >> 20;
+            return Err(format!(
+                "the file's recipes expand to more than {limit} MiB; split the file"
+            ));
+        }
+        Ok(recipe)
+    }
 }
 
 /// Takes the parameters from `own`, and returns the recipe's components.
-fn expand_component(
-    reference: &Node,
-    name: &str,
-    own: &mut Node,
-    base: Option<&Path>,
-) -> Result<Vec<(String, Node)>, FieldError> {
+fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(String, Node)>, FieldError> {
     let invalid = |text: String| FieldError::new("recipe", text);
-    let reference = reference
-        .text()
-        .ok_or_else(|| invalid("expected a recipe's name or directory".to_owned()))?;
-    let recipe = Recipe::find(reference, base).map_err(invalid)?;
     let main = recipe.main_component();
     if recipe.component_names().count() > 1 && name != main {
         return Err(invalid(format!(
             "its components refer to each other, so this one must be named `{main}`"
         )));
     }
-    let exists = |component: &str| {
-        let switch = recipe.switch_of(component);
-        switch.is_none_or(|switch| own.get(switch).is_some_and(|value| parse(value) == Ok(true)))
-    };
+    let parameters = &recipe.manifest.parameters;
+    let is_enabled = |switch: &str| own.get(switch).is_some_and(|value| parse(value) == Ok(true));
+    let optional = parameters
+        .values()
+        .filter_map(|parameter| parameter.enables.as_deref());
+    let absent: BTreeSet<&str> = optional
+        .filter(|component| !recipe.switch_of(component).is_some_and(is_enabled))
+        .collect();
+    let exists = |component: &str| !absent.contains(component);
     let mut components = recipe.components.clone();
     components.retain(|(component, _)| exists(component));
     if components[1..].iter().any(|(other, _)| other == name) {
@@ -113,7 +155,6 @@ fn expand_component(
             set(component, &[field], Node::List(renamed.collect()));
         }
     }
-    let parameters = &recipe.manifest.parameters;
     let values: BTreeMap<&String, Node> = parameters
         .keys()
         .filter_map(|key| Some((key, take(own, key)?)))
@@ -210,6 +251,10 @@ fn apply(
         Kind::Secrets => {
             let mut lines = Vec::new();
             for (name, secret) in entries(parameter, value)? {
+                let existing = components[0].1.get("secrets").map_or(&[][..], Node::fields);
+                if existing.len() >= RECIPE_ENTRIES {
+                    return Err(format!("the component has more than {RECIPE_ENTRIES} secrets"));
+                }
                 let variable = format!("{}_{}", needed()?, lines.len() + 1);
                 add_secret(parameter, &variable, &secret, &mut components[..takers]);
                 lines.push(format!("{name} {variable}"));
@@ -236,6 +281,8 @@ fn entries(parameter: &Parameter, table: &Node) -> Result<BTreeMap<String, Strin
     if !matches!(table, Node::Table(_) | Node::Null) {
         return Err("expected a table".to_owned());
     }
+    let normal = |name: &String| name.to_ascii_lowercase().replace('-', "_");
+    let reserved: BTreeSet<String> = parameter.reserved.iter().map(normal).collect();
     let mut found = BTreeMap::new();
     let mut open: Vec<(String, &Node)> = table
         .fields()
@@ -257,12 +304,7 @@ fn entries(parameter: &Parameter, table: &Node) -> Result<BTreeMap<String, Strin
                 "{name:?} must be letters, digits, dots, dashes or underscores, and start with a letter"
             ));
         }
-        let normal = |name: &str| name.to_ascii_lowercase().replace('-', "_");
-        if parameter
-            .reserved
-            .iter()
-            .any(|reserved| normal(reserved) == normal(&name))
-        {
+        if reserved.contains(&normal(&name)) {
             return Err(format!("`{name}` is managed by the recipe"));
         }
         let value = parse(value).map_err(|error| format!("`{name}`: {error}"))?;
@@ -273,13 +315,13 @@ fn entries(parameter: &Parameter, table: &Node) -> Result<BTreeMap<String, Strin
 
 /// A template that renders as `text`.
 fn verbatim(text: &str) -> String {
-    let mut template = String::with_capacity(text.len());
-    for (at, character) in text.char_indices() {
-        if character == '{' && text[at + 1..].starts_with(['{', '%', '#']) {
-            template += "{{ '{' }}";
-        } else {
-            template.push(character);
-        }
+    let mut pieces = text.split('{').peekable();
+    let mut template = pieces.next().unwrap_or_default().to_owned();
+    while let Some(piece) = pieces.next() {
+        let is_before_brace = piece.is_empty() && pieces.peek().is_some();
+        let opens_tag = is_before_brace || piece.starts_with(['%', '#']);
+        template += if opens_tag { "{{ '{' }}" } else { "{" };
+        template += piece;
     }
     template
 }
@@ -321,9 +363,11 @@ fn set(node: &mut Node, path: &[&str], value: Node) {
 fn merge(defaults: Node, own: Node) -> Node {
     match (defaults, own) {
         (Node::Table(mut fields), Node::Table(own)) => {
+            let positions: BTreeMap<String, usize> =
+                fields.iter().map(|(name, _)| name.clone()).zip(0..).collect();
             for (name, value) in own {
-                match fields.iter_mut().find(|(known, _)| *known == name) {
-                    Some((_, default)) => *default = merge(std::mem::take(default), value),
+                match positions.get(&name) {
+                    Some(&at) => fields[at].1 = merge(std::mem::take(&mut fields[at].1), value),
                     None => fields.push((name, value)),
                 }
             }

@@ -14,15 +14,8 @@ fn postgres(lines: &str) -> Result<v1::Spec, String> {
 }
 
 fn render(template: &str, password: &str) -> String {
-    let mut jinja = minijinja::Environment::new();
-    jinja.set_syntax(
-        minijinja::syntax::SyntaxConfig::builder()
-            .keep_trailing_newline(true)
-            .build()
-            .unwrap(),
-    );
-    let env = minijinja::context! { PGPASSWORD => password };
-    jinja.render_str(template, minijinja::context! { env }).unwrap()
+    let context = serde_json::json!({"env": {"PGPASSWORD": password}});
+    String::from_utf8(jinja::render("a", template, &context).unwrap()).unwrap()
 }
 
 #[test]

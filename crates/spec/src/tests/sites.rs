@@ -53,12 +53,7 @@ fn diff_shows_empty_tables() {
         .collect();
     assert_eq!(
         fields,
-        [
-            "guard.audit_only",
-            "sites",
-            "sites.east.weight",
-            "update.min_healthy_time"
-        ]
+        ["guard.audit_only", "sites", "sites.east.weight", "update.waves"]
     );
 }
 
@@ -168,7 +163,7 @@ fn policy_files_round_trip() {
     assert_eq!(policy::parse(&text, Toml).as_ref(), Ok(&policies));
     assert!(policy::rules(&policies[0]).contains(&"max_unavailable = \"10%\"".to_owned()));
     let json = r#"[{"name": "a", "namespaces": "prod-*"}, {"name": "b", "deletion_protection": true}]"#;
-    let policies = policy::parse(json, Yaml).expect("valid");
+    let policies = policy::parse(json, Syntax::Json).expect("valid");
     assert_eq!(policies[0].namespaces, ["prod-*"]);
     assert!(policies[1].deletion_protection);
 }

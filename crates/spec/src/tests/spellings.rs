@@ -1,6 +1,6 @@
 //! Tests of the ways in which people write the same service, and of the mistakes that they make.
 
-use crate::Syntax::{Toml, Yaml};
+use crate::Syntax::{Json, Toml, Yaml};
 use crate::parse::Document;
 use crate::{parse, validate_all};
 
@@ -90,14 +90,25 @@ fn commands_are_taken_as_typed() {
             "name: a\ncommand: [sleep, 100, 1.0, true]",
             &["sleep", "100", "1.0", "true"],
         ),
-        (
-            "{\n\t\"name\":\"a\",\n\t\"command\":[\"\\ud83d\\ude00\\/\"]\n}",
-            &["\u{1f600}/"],
-        ),
     ] {
         let launch = parse(text, Yaml).expect(text).spec.launch.expect("set");
         assert_eq!(launch.command, expected);
     }
+}
+
+#[test]
+fn json_keeps_escapes_and_the_spelling_of_numbers() {
+    let text = "{\n\t\"name\":\"a\",\n\t\"command\":[\"\\ud83d\\ude00\\/\",1.10, -2 ,1e3,true],\"environment\":{\"A\": 3.0}}";
+    let launch = parse(text, Json).expect(text).spec.launch.expect("set");
+    assert_eq!(launch.command, ["\u{1f600}/", "1.10", "-2", "1e3", "true"]);
+    assert_eq!(launch.environment["A"], "3.0");
+}
+
+#[test]
+fn each_service_of_a_json_list_has_its_lines() {
+    let text = "[\n{\"name\": \"a\"},\n{\"command\": \"x\",\n\"name\": \"a/b\"}]";
+    let errors = validate_all(&Document::parse(text, Json).expect("valid syntax")).expect_err("two errors");
+    assert_eq!([errors[0].line, errors[1].line], [2, 4]);
 }
 
 #[test]

@@ -9,7 +9,7 @@
 
 use std::any::Any;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use super::{Log, Options, Partitions, files};
 use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
 use crate::lock::DirLock;
 use crate::{FatalHandler, partitions_path};
+use holdfast_file::WriteOptions;
 
 /// A data directory, which does not have to exist yet.
 pub struct DirDisk {
@@ -55,13 +56,7 @@ impl Disk for DirDisk {
     }
 
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        let path = self.path.join(name);
-        let temporary = path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)?;
-        self.sync()
+        holdfast_file::replace(&self.path.join(name), content, WriteOptions::default())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -1,9 +1,11 @@
 //! File system helpers. Those that must survive a power failure state what they make durable.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
+
+use holdfast_file::WriteOptions;
 
 use super::throttle::Throttle;
 use crate::{corrupt, seal};
@@ -37,12 +39,7 @@ pub(super) fn create_dir(root: &Path, dir: &Path) -> io::Result<()> {
 
 /// Atomically and durably replaces a small checksummed file.
 pub(super) fn write_sealed(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&seal::sealed(content))?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), sync_dir)
+    holdfast_file::replace(path, seal::sealed(content), WriteOptions::default())
 }
 
 /// Reads a file written by [`write_sealed`]. Returns `None` if it does not exist.

@@ -41,10 +41,10 @@ const PUBLIC_FIELDS: [(&str, &str); 22] = [
     ("volume.", "retain replace_after"),
     (
         "placement.",
-        "labels.* spread_by spread colocate_with separate_from host_grace anti_affinity",
+        "labels.* spread colocate_with separate_from host_grace anti_affinity",
     ),
     ("restart.", "window backoff_min backoff_max reset"),
-    ("update.", "mode bake waves min_healthy_time canary.promote_after"),
+    ("update.", "mode bake waves canary.promote_after"),
     ("update.concurrency.", "shard zone site total"),
     ("traffic.", "port listen balance affinity drain queue_timeout"),
     ("traffic.journal.", "header bytes keep"),

@@ -160,12 +160,12 @@ fn read(path: &Path) -> Result<RoleFile> {
         ))
         .with_hint("`holdfast auth role apply --help` shows the format")
     };
-    let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
-    let text = text.trim_start_matches('\u{feff}');
+    let text = holdfast_file::read(path).map_err(|error| invalid(error.to_string()))?;
     if text.trim_start().starts_with('{') {
-        serde_json::from_str(text).map_err(|error| invalid(error.to_string()))
+        serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))
     } else {
-        toml::from_str(text).map_err(|error| invalid(error.to_string()))
+        spec::limits::check_toml(&text).map_err(|error| invalid(format!("line {error}")))?;
+        toml::from_str(&text).map_err(|error| invalid(error.to_string()))
     }
 }
 

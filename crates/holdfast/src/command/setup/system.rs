@@ -5,9 +5,10 @@ use crate::command::context::shell_quote;
 use crate::failure::{Failure, Result};
 use crate::progress::WaitNotice;
 use auth::certificates::HostRole;
+use holdfast_file::WriteOptions;
 use nix::unistd::User;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -108,26 +109,17 @@ pub fn create_directory(path: impl AsRef<Path>, mode: u32, owner: &str) -> Resul
 pub fn write(path: impl AsRef<Path>, text: &str, mode: u32, owner: &str) -> Result {
     let path = path.as_ref();
     let owner = user(owner)?;
-    let temporary = path.with_added_extension("tmp");
-    // An interrupted run may have left one behind.
-    let _ = fs::remove_file(&temporary);
-    let write = || {
-        let mut file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        hand_over(&file, mode, &owner)?;
-        fs::rename(&temporary, path)?;
-        sync_parent(path)
+    let options = WriteOptions {
+        owner: Some((owner.uid.as_raw(), owner.gid.as_raw())),
+        ..WriteOptions::with_mode(mode)
     };
-    write().map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))
+    holdfast_file::replace(path, text, options)
+        .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))
 }
 
 pub fn read(path: impl AsRef<Path>) -> Result<String> {
     let path = path.as_ref();
-    fs::read_to_string(path)
+    holdfast_file::read(path)
         .map_err(|error| Failure::failed(format!("cannot read {}: {error}", path.display())))
 }
 

@@ -9,7 +9,6 @@ use crate::renewal;
 use clap::ValueEnum;
 use holdfast_client::{ErrorKind, Options, v1};
 use holdfast_tls::{Tls, TlsFiles};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -89,17 +88,21 @@ pub(super) async fn token(args: TokenArgs, global: &Global, output: &Output) -> 
 }
 
 pub fn read_token(file: Option<&Path>) -> Result<String> {
-    let mut text = String::new();
-    let read = match file {
-        None => {
-            return variables::get(TOKEN_VARIABLE)
-                .ok_or_else(|| Failure::usage(format!("give the token's file, or set {TOKEN_VARIABLE}")));
-        }
-        Some(path) if path == Path::new("-") => std::io::stdin().read_to_string(&mut text),
-        Some(path) => std::fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text)),
+    let Some(path) = file else {
+        return variables::get(TOKEN_VARIABLE)
+            .ok_or_else(|| Failure::usage(format!("give the token's file, or set {TOKEN_VARIABLE}")));
     };
-    read.map_err(|error| Failure::usage(format!("cannot read the token's file: {error}")))?;
-    Ok(text)
+    let text = if path == Path::new("-") {
+        holdfast_file::read_from(std::io::stdin())
+    } else {
+        holdfast_file::read(path)
+    };
+    text.map_err(|error| {
+        Failure::usage(format!(
+            "cannot read the token's file {}: {error}",
+            path.display()
+        ))
+    })
 }
 
 fn failed(error: impl ToString) -> Failure {
