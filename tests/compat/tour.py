@@ -174,7 +174,7 @@ class Tour:
         self.record("snapshot diff", first["set"], "latest")
         self.record("snapshot schedule", "--keep", 1, "--window", "22:30-6")
         self.record("snapshot prune", "--dry-run")
-        self.record("snapshot limits", "--at-once", 1)
+        self.record("snapshot limits", "--concurrency", 1)
         # This job waits for a log index that is never reached, so it is still running when it is cancelled.
         self.record("snapshot cancel", self.record("snapshot create", "--min-log-id", 10**9)["job"])
 

@@ -1,5 +1,5 @@
 //! Probers. For each partition, one repeatedly puts a small key and another reads it, both through the
-//! `client` crate. They record when each response arrives.
+//! `holdfast-client` crate. They record when each response arrives.
 //!
 //! An outstanding request delays the next one only briefly. Otherwise a single request lost with its leader
 //! would look like a pause of the whole partition.

@@ -297,7 +297,7 @@ fn dependencies_follow_the_layer_table() {
     assert!(found("raft", "openraft").is_empty());
     assert!(found("machine", "storage")[0].starts_with("x/Cargo.toml:2: `machine` (layer 2) may not depend"));
     assert!(found("bench", "server")[0].contains("may not depend on `server`"));
-    assert!(found("server", "client")[0].contains("may not depend on `client`"));
+    assert!(found("server", "holdfast-client")[0].contains("may not depend on `holdfast-client`"));
     assert!(found("server", "openraft")[0].contains("only raft"));
     assert!(found("storage", "anyhow")[0].contains("thiserror"));
     assert!(found("machine", "tokio")[0].contains("pure crate"));

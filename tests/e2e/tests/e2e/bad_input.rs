@@ -405,7 +405,7 @@ async fn snapshot_api_survives_fuzzed_requests() -> Result<()> {
     let found = cluster.client(0).await?.get("k", None).await?;
     assert!(found.count() == 1, "key k was lost");
     fuzzer.cancel_jobs().await?;
-    cluster.holdfast(0, &["snapshot", "limits", "--at-once", "0"])?;
+    cluster.holdfast(0, &["snapshot", "limits", "--concurrency", "0"])?;
     cluster.json(0, &create)?;
     Ok(())
 }

@@ -301,7 +301,7 @@ async fn snapshot_concurrency_limit_is_respected() -> Result<()> {
     bucket.proxy.set(Fault::Delay(Duration::from_millis(150)));
     let client = Client::new(cluster.endpoints(), Options::default())?;
     for limit in [2, 5] {
-        let limits = ["snapshot", "limits", "--at-once", &limit.to_string()];
+        let limits = ["snapshot", "limits", "--concurrency", &limit.to_string()];
         let response = cluster.json(0, &limits)?;
         ensure!(response["at_once"] == limit, "{response}");
         let mut job = client.create_snapshot(NewSnapshot::default()).await?;
