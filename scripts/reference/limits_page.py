@@ -1,4 +1,4 @@
-"""The documented constants of `types::limits` and `holdfast_id::entity`."""
+"""The documented constants of the modules that define limits."""
 
 from __future__ import annotations
 
@@ -7,8 +7,14 @@ import re
 
 from reference_support import ROOT, SourceError, table
 
-SOURCES = ["crates/types/src/limits.rs", "crates/id/src/entity.rs"]
-SOURCE = " and ".join(f"`{source}`" for source in SOURCES)
+SOURCES = [
+    "crates/types/src/limits.rs",
+    "crates/id/src/entity.rs",
+    "crates/file/src/text.rs",
+    "crates/spec/src/limits.rs",
+    "crates/jinja/src/lib.rs",
+]
+SOURCE = ", ".join(f"`{source}`" for source in SOURCES)
 CONSTANT = re.compile(r"((?:^(?:///|#\[).*\n)*)^pub const (\w+):[^=&]+=([^;]+);", re.MULTILINE)
 
 BYTES = [(1 << 30, "GiB"), (1 << 20, "MiB"), (10**6, "MB"), (1 << 10, "KiB"), (1, "bytes")]

@@ -150,7 +150,7 @@ class Scene(Cluster):
             self.output("site", "add", site, f"--label=region={region}")
             for number, zone in [(1, "a"), (2, "b")]:
                 self.add_host(f"{site}-{number}", f"--site={site}", f"--label=zone={zone}")
-        waves = 'update = { waves = ["1 instance", "approve", "1 shard", "rest"], min_healthy_time = "1s" }'
+        waves = 'update = { waves = ["1 instance", "approve", "1 shard", "rest"] }'
         cache = redis("cache", 2, 3, 'sites = ["east", "west"]', waves)
         self.apply(cache)
         self.apply(WEB)

@@ -8,7 +8,7 @@ from tests.integration.console.console import ConsoleTest
 from tests.integration.console.scene import OPEN, redis, sleeper
 from tests.integration.recipes.deployment import edit, members
 
-WAVES = 'update.waves = ["1 instance", "approve", "rest"]', 'update.min_healthy_time = "100ms"'
+WAVES = 'update.waves = ["1 instance", "approve", "rest"]'
 MAX_TAB_STOPS = 40
 
 
@@ -31,7 +31,7 @@ class Actions:
         return text
 
     def open_plan(self, name: str) -> None:
-        self.cluster.apply(edit(self.deploy(name, *WAVES), "one", "two"))
+        self.cluster.apply(edit(self.deploy(name, WAVES), "one", "two"))
         self.cluster.await_approval(f"shop/{name}")
         self.open("/changes")
         self.browser.follow(f"a[href='/console/changes/shop/{name}/1']")

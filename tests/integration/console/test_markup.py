@@ -39,7 +39,7 @@ name = "noisy"
 command = ["sh", "-c", 'echo "$0"; printf "%03000d\\n"; exec sleep 3600', {toml("argument")}]
 environment.TEXT = {toml("environment")}
 settings.text = {toml("setting")}
-update = {{ bake = "100ms", waves = ["1 instance", "approve"], min_healthy_time = "100ms" }}
+update = {{ bake = "100ms", waves = ["1 instance", "approve"] }}
 traffic.drain = "100ms"
 instances = 2
 guard.allow = ["anonymous", "class:person", {json.dumps("user:" + markup("allowed"))}]
