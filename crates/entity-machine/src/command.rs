@@ -9,7 +9,6 @@ use super::{Member, Message, NamedEntity, State, Step, StepRef, Supervision};
 use machine::command::Body;
 use machine::guard::Initiator;
 use machine::record::encode;
-use types::ClusterVersion;
 
 /// A change to the entities of a service. It is never proposed in a session.
 #[derive(Clone, PartialEq, prost::Message)]

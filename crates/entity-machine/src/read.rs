@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use types::{ClusterVersion, limits};
+use types::limits;
 
 use super::{
     Application, Entity, EntityOptions, Import, ImportedRecord, Journal, Member, Message, NamedEntity, Step,

@@ -1,7 +1,7 @@
 //! An in-memory replica for the unit tests of the state machine's crates. It applies commands, runs queries and checks all invariants after
 //! each batch.
 
-use types::{ClusterVersion, NamespaceId, Slot};
+use types::{NamespaceId, Slot};
 
 use crate::command::{BATCH_FORMAT, Batch, Body, Command, PutRequest};
 use crate::outcome::{CommandResult, LogPosition, Outcome, Reply};

@@ -10,8 +10,8 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -12,7 +12,6 @@ use storage::IncomingCheckpoint;
 use telemetry::Span;
 use tokio::sync::mpsc;
 use tonic::Status;
-use types::epoch::{CLUSTER_VERSION, ClusterVersion};
 use types::{NodeId, PartitionId};
 
 use crate::offers::SnapshotOffer;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::Violations;
-use crate::record::meta::{self, NodeState};
+use crate::record::meta::{self};
 use crate::view::{View, ViewError};
 
 pub(super) fn check(view: &dyn View, violations: &mut Violations) -> Result<(), ViewError> {

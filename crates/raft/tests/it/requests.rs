@@ -4,13 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use machine::command::BATCH_FORMAT;
-use machine::record::state;
 use proto::peer::{JoinReply, JoinRequest, Kind};
 use raft::{RequestError, RequestHandler};
 use tokio::sync::mpsc;
 use tonic::Status;
-use types::epoch::{CLUSTER_VERSION_OLDEST, ClusterVersion};
 use types::{NodeId, PartitionId};
 
 use crate::kit::*;

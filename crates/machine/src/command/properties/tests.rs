@@ -4,9 +4,7 @@ use super::*;
 use crate::command::{
     DeleteRangeRequest, LeaseId, LeaseIds, PutRequest, RequestOp, Restore, RestoreBegin, SessionOpen, Tick,
 };
-use crate::outcome::Empty;
-use crate::record::meta::{DeleteNamespace, MetaCommand, Namespace};
-use crate::record::snapshot;
+use crate::record::meta::{MetaCommand, Namespace};
 use crate::testing::{SPACE, command};
 
 fn properties(body: Body) -> Option<Properties> {

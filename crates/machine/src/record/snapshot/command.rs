@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Cause, Failure, FailureCause, Label, ScheduleSettings, Taken};
+use super::{Cause, Failure, Label, ScheduleSettings, Taken};
 
 /// A command that changes snapshot jobs, tasks or schedules.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -9,7 +9,7 @@ use crate::command::{
 use crate::outcome::{Empty, RefusalKind};
 use crate::record::kv::{self, KvRecord, Namespace};
 use crate::restore::REVISION_JUMP;
-use crate::testing::{Replica, SPACE, command};
+use crate::testing::{Replica, SPACE};
 
 fn event(key: &str, revision: i64, version: i64, lease: i64) -> KvRecord {
     let delete = version == 0;
