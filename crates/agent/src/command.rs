@@ -17,8 +17,10 @@ use crate::variables::Environment;
 
 /// Number of bytes returned from the start of the standard output.
 pub const MAX_STDOUT_BYTES: usize = 64 * 1024;
-/// Number of bytes quoted from the end of the output, where the error usually is.
-pub const TAIL_BYTES: usize = 300;
+/// Number of bytes kept from the end of the output, where the error usually is.
+pub const TAIL_BYTES: usize = 2048;
+/// Number of bytes that an error quotes of those.
+const QUOTED_BYTES: usize = 300;
 const CHUNK_BYTES: usize = 8192;
 /// Number of reads that empty a pipe of the largest size. A detached process could keep filling it.
 const MAX_FINAL_READS: usize = 1024 * 1024 / CHUNK_BYTES;
@@ -90,11 +92,7 @@ pub async fn run(spec: CommandSpec<'_>, mut on_output: impl FnMut(&[u8])) -> Res
         Some(Err(error)) => error.to_string(),
         None => format!("timed out after {:?}", spec.limit),
     };
-    let tail = [out.tail, err.tail].join(&b' ');
-    Err(with_output(
-        reason,
-        &tail[tail.len().saturating_sub(TAIL_BYTES)..],
-    ))
+    Err(with_tail(reason, &[out.tail, err.tail].join(&b'\n')))
 }
 
 /// Kills the processes with this tag, and returns once there are none.
@@ -116,14 +114,37 @@ fn kill_once(tag: u64) -> bool {
 
 /// Appends a program's output or a response body to a reason, on one line.
 pub fn with_output(reason: String, output: &[u8]) -> String {
-    let output = String::from_utf8_lossy(output);
-    let words = output.split(|c: char| c.is_whitespace() || c.is_control());
-    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-    if words.is_empty() {
-        reason
-    } else {
-        format!("{reason}: {}", words.join(" "))
+    match one_line(&String::from_utf8_lossy(output)) {
+        line if line.is_empty() => reason,
+        line => format!("{reason}: {line}"),
     }
+}
+
+/// Appends the last words of a program's output to a reason. A line that a retry has repeated is quoted once.
+pub fn with_tail(reason: String, tail: &[u8]) -> String {
+    let tail = String::from_utf8_lossy(tail);
+    let lines: Vec<&str> = tail.lines().filter(|line| !line.is_empty()).collect();
+    // The tail may begin in the middle of its first line.
+    let is_repeated = |index: usize| {
+        let mut later = lines[index + 1..].iter();
+        later.any(|line| *line == lines[index] || (index == 0 && line.ends_with(lines[0])))
+    };
+    let distinct = (0..lines.len()).filter(|index| !is_repeated(*index));
+    let text = one_line(&distinct.map(|index| lines[index]).collect::<Vec<_>>().join(" "));
+    if text.len() <= QUOTED_BYTES {
+        return with_output(reason, text.as_bytes());
+    }
+    let end = &text[text.ceil_char_boundary(text.len() - QUOTED_BYTES)..];
+    let words = end.split_once(' ').map_or(end, |(_, words)| words);
+    format!("{reason}: ... {words}")
+}
+
+fn one_line(text: &str) -> String {
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control());
+    words
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn start(
@@ -231,5 +252,28 @@ mod tests {
         assert!(is_running());
         kill_tagged(&Env::production(), tag).await;
         assert!(!is_running());
+    }
+
+    #[tokio::test]
+    async fn error_quotes_a_repeated_message_once() {
+        let tag = (u64::from(std::process::id()) << 8) + 2;
+        for attempts in [2, 100] {
+            let script = format!(
+                "i=0; while [ $((i += 1)) -le {attempts} ]; do printf 'cannot connect\\n\\tIs it running?\\n' >&2; done; exit 1"
+            );
+            let (failed, _) = run_script(&script, tag).await;
+            assert_eq!(
+                failed,
+                Err("exit status: 1: cannot connect Is it running?".to_owned())
+            );
+        }
+    }
+
+    #[test]
+    fn long_output_is_cut_between_words() {
+        let quoted = with_tail("failed".to_owned(), "séventeen ".repeat(100).as_bytes());
+        assert_eq!(quoted, format!("failed: ...{}", " séventeen".repeat(27)));
+        let word = with_tail(String::new(), &[b'x'; 1000]);
+        assert_eq!(word, format!(": ... {}", "x".repeat(QUOTED_BYTES)));
     }
 }

@@ -70,3 +70,27 @@ fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
 fn truncated(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
+
+/// Shortens a message to at most `bytes` bytes. It is cut between words if possible, and marked with an ellipsis.
+fn abbreviated(text: &str, bytes: usize) -> String {
+    const ELLIPSIS: &str = " ...";
+    if text.len() <= bytes {
+        return text.to_owned();
+    }
+    let start = truncated(text, bytes.saturating_sub(ELLIPSIS.len()));
+    let words = start.rsplit_once(' ').map_or(start, |(words, _)| words);
+    format!("{words}{ELLIPSIS}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_message_is_cut_between_words() {
+        let text = "hook follow failed: connection refused";
+        assert_eq!(abbreviated(text, text.len()), text);
+        assert_eq!(abbreviated(text, 30), "hook follow failed: ...");
+        assert_eq!(abbreviated("éééééé", 9), "éé ...");
+    }
+}

@@ -25,7 +25,7 @@ use proto::driver::{Call, ExecOutput, ExecRequest, KillRequest, LogChunk, Start}
 use tokio::time::sleep;
 use tonic::{Code, Request, Status};
 
-use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_output};
+use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_tail};
 use crate::command_runner::{CommandRunner, OutputSink};
 use crate::expand::expand_command;
 use crate::store::InstancePaths;
@@ -125,7 +125,7 @@ impl CommandRunner for Sandbox {
                         sleep(RETRY_DELAY).await;
                     }
                 }
-                Err(status) => return Err(with_output(status.message().to_owned(), &tail)),
+                Err(status) => return Err(with_tail(status.message().to_owned(), &tail)),
             }
         }
     }

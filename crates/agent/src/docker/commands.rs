@@ -21,7 +21,7 @@ use super::container::environment;
 use super::engine::{EngineError, Input, Output};
 use super::{DockerDriver, DockerState, RETRY_DELAY};
 use crate::access::{CommandStreams, InstanceAccess, Sample, UserCommand, while_running};
-use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_output};
+use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_tail};
 use crate::command_runner::{CommandRunner, OutputSink};
 use crate::expand::expand_command;
 use crate::shell::{self, MARKER};
@@ -238,7 +238,7 @@ impl CommandRunner for RunningContainer {
                     continue;
                 }
             };
-            return Err(with_output(reason, &tail));
+            return Err(with_tail(reason, &tail));
         }
     }
 

@@ -38,6 +38,9 @@ const RELINK_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration:
 const STALL_AFTER: Duration = Duration::from_secs(10);
 /// Number of runs after which a probe that still disagrees is reported as an error.
 const QUIET_ATTEMPTS: u32 = 3;
+/// How long probes may fail without being reported as an error, until the member has first been a primary or a
+/// replica. Before that it copies its data and starts its server, and probes are expected to fail.
+const STARTUP_GRACE: Duration = Duration::from_secs(15);
 
 /// The role to establish.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -133,6 +136,8 @@ pub struct RoleTracker {
     behind: Option<(u64, Instant)>,
     /// The last output with a role.
     output: ProbeOutput,
+    /// Whether no probe has found a primary or a replica yet.
+    is_starting: bool,
     status: Option<RoleStatus>,
     /// The goal under which `status` was probed.
     status_goal: Goal,
@@ -161,6 +166,7 @@ impl RoleTracker {
             relinks: 0,
             behind: None,
             output: ProbeOutput::default(),
+            is_starting: true,
             status: None,
             status_goal: Goal::default(),
             hook_error: None,
@@ -290,11 +296,14 @@ impl RoleTracker {
                 if ticket.goal == self.goal {
                     self.record(&ticket, &output, can_confirm && self.is_confirmed());
                 }
+                self.is_starting &= output.role == NONE;
                 self.output = output;
             }
             Err(error) => {
-                self.failing_since.get_or_insert(ticket.started);
-                self.probe_error = Some(format!("role probe failed: {error}"));
+                let since = *self.failing_since.get_or_insert(ticket.started);
+                if !self.is_starting || now >= since + STARTUP_GRACE {
+                    self.probe_error = Some(format!("role probe failed: {error}"));
+                }
                 if can_confirm && self.is_verifying() {
                     self.phase = Phase::Unmet;
                 }

@@ -21,7 +21,7 @@ use super::probe_output::ProbeOutput;
 use super::publisher::{DETAIL_INTERVAL, Publisher};
 use super::role::{Goal, ProbeTicket, RoleTracker};
 use super::witness::Witness;
-use super::{GroupInput, GroupStatus, backoff, truncated};
+use super::{GroupInput, GroupStatus, abbreviated, backoff, truncated};
 
 /// Bounds of the backoff between attempts at a task or at `reconfigure`.
 const TASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
@@ -31,6 +31,8 @@ const SLOW_HOOK: Duration = Duration::from_secs(5);
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the first probe waits for those of an earlier agent to be killed. They are harmless.
 const PROBE_CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size of all errors together. A service's status puts the instance's name before them, and has the same limit.
+const ERROR_BYTES: usize = SERVICE_TEXT_BYTES - 64;
 
 /// Work in flight, and what it is for. Dropping it cancels the work.
 pub(super) type Slot<K, T> = Option<(K, Pin<Box<dyn Future<Output = Result<T, String>> + Send>>)>;
@@ -416,8 +418,8 @@ impl Supervisor {
             self.files.reconfigure.last_error.as_ref(),
         ];
         let errors: Vec<&String> = self.role.errors().chain(others.into_iter().flatten()).collect();
-        let share = SERVICE_TEXT_BYTES / errors.len().max(1) - "; ".len();
-        let errors: Vec<&str> = errors.iter().map(|error| truncated(error, share)).collect();
+        let share = ERROR_BYTES / errors.len().max(1) - "; ".len();
+        let errors: Vec<String> = errors.iter().map(|error| abbreviated(error, share)).collect();
         let digests = rendered.zip(self.files.started);
         let reloads = self.input.assignment.hooks.contains_key("reconfigure");
         let is_applied = self.files.write_error.is_none()
@@ -475,7 +477,7 @@ impl Supervisor {
         let output = match &self.task.failures.last_error {
             Some(error) if progress.is_empty() => error.clone(),
             Some(error) => {
-                let reason = format!("{}; retrying: ", truncated(error, SERVICE_TEXT_BYTES / 2));
+                let reason = format!("{}; retrying: ", abbreviated(error, SERVICE_TEXT_BYTES / 2));
                 format!("{reason}{}", tail(SERVICE_TEXT_BYTES - reason.len()))
             }
             None if !self.task.is_done && !self.role.is_confirmed() => {

@@ -192,6 +192,8 @@ async fn broken_probes_and_hooks_are_shown_and_block_nothing_else() {
     member.set_hook("promote", "exec sleep 60");
     member.group.hooks.get_mut("promote").expect("defined").timeout_ms = 50;
     establish(&host, &mut member, 0, RoleObserve).await;
+    set_state(&host, "role=primary position=7");
+    wait_for_role(&host, "it has started", |role| role.role == "primary").await;
     set_state(&host, "LOADING");
     wait_for_role(&host, "it is unresponsive", |role| {
         role.unresponsive && role.role.is_empty()

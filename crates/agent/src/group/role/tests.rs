@@ -212,3 +212,30 @@ fn replica_is_stalled_only_while_it_applies_nothing_of_what_it_has() {
     assert!(!is_stalled(10, 10));
     assert!(!is_stalled(10, 10));
 }
+
+#[test]
+fn failing_probe_is_no_error_while_the_member_starts() {
+    let mut fixture = Fixture::new(2, RoleFollow);
+    for output in ["LOADING", "role=none empty=true", "LOADING"] {
+        fixture.probe(output);
+        assert_eq!(fixture.role.errors().count(), 0, "{output}");
+    }
+    fixture.probe("role=replica upstream=a:9 position=1");
+    fixture.probe("LOADING");
+    assert!(fixture.role.errors().any(|error| error.contains("LOADING")));
+}
+
+#[test]
+fn probe_that_never_succeeds_is_an_error_after_the_grace() {
+    let mut fixture = Fixture::new(2, RoleObserve);
+    fixture.probe("LOADING");
+    fixture.now += DEFAULT_FAILOVER_AFTER;
+    assert!(
+        fixture.probe("LOADING").unresponsive,
+        "the grace delays no failover"
+    );
+    assert_eq!(fixture.role.errors().count(), 0);
+    fixture.now += STARTUP_GRACE;
+    fixture.probe("LOADING");
+    assert!(fixture.role.errors().any(|error| error.contains("LOADING")));
+}
