@@ -128,18 +128,35 @@ impl Plans {
             (Convergence::Converged, None) => return Convergence::Converged,
             (Convergence::Converging(step), None) => step,
         };
-        for plan in &self.watched {
-            if let Some(obstacle) = plan::obstacle(plan) {
-                // The service's status may give the same reason.
-                let text = step.text.strip_suffix(&format!("; {}", plan.reason));
-                step.text = format!("{}; {obstacle}", text.unwrap_or(&step.text));
-            }
+        let status = view.service.as_ref().and_then(|service| service.status.as_ref());
+        let reason = status.map_or("", |status| status.reason.as_str());
+        if let Some(head) = step.text.strip_suffix(&format!("; {reason}")) {
+            let own = reason
+                .split("; ")
+                .filter(|part| !self.repeats(view.waits_for(), part));
+            step.text = [head].into_iter().chain(own).collect::<Vec<_>>().join("; ");
+        }
+        for obstacle in self.watched.iter().filter_map(plan::obstacle) {
+            step.text = format!("{}; {obstacle}", step.text);
         }
         let has_advice = self.watched.iter().any(|plan| plan.next_command().is_some());
         if let Some(command) = view.next_command().filter(|_| !has_advice) {
             step.text = format!("{}; {}", step.text, plan::advice(view.waits_for(), &command));
         }
         Convergence::Converging(step)
+    }
+
+    /// Whether a plan's obstacle says the same as a part of the service's reason, which is of this kind.
+    fn repeats(&self, kind: v1::ReasonKind, part: &str) -> bool {
+        // Plans are polled, so theirs may be an earlier wording of an error that changes with each attempt.
+        let is_volatile = matches!(
+            kind,
+            v1::ReasonKind::HookFailing | v1::ReasonKind::InstanceUnready
+        );
+        let mut waiting = self.watched.iter().filter(|plan| plan::obstacle(plan).is_some());
+        waiting.any(|plan| {
+            (is_volatile && plan.waits_for() == kind) || plan.reason.split("; ").any(|other| other == part)
+        })
     }
 
     /// Says what became of the version `awaited` if the desired one is higher. A rollback keeps the current settings,

@@ -290,3 +290,35 @@ fn progress_names_the_remedy() {
         "{step:?}"
     );
 }
+
+#[test]
+fn progress_gives_a_reason_once() {
+    use v1::ReasonKind::{HookFailing, NoCapacity};
+    for (kind, of_service, of_plan, kept) in [
+        (NoCapacity, "no host", "no host", ""),
+        (NoCapacity, "no host", "no host; no progress", ""),
+        (NoCapacity, "no host; no site", "no host", "no site; "),
+        (HookFailing, "db-0-1: refused", "db-0-2: refused", ""),
+    ] {
+        let mut view = view(&[]);
+        let status = view.service.as_mut().and_then(|service| service.status.as_mut());
+        let status = status.expect("set");
+        status.reason = of_service.to_owned();
+        status.set_reason_kind(kind);
+        let plan = v1::ChangePlan {
+            change_state: v1::ChangeState::Blocked.into(),
+            reason: of_plan.to_owned(),
+            reason_kind: kind.into(),
+            ..Default::default()
+        };
+        let obstacle = plan::obstacle(&plan).expect("blocked");
+        let mut plans = Plans::default();
+        plans.update(vec![plan]);
+        let goal = Goal::default();
+        let Convergence::Converging(step) = plans.explain(convergence(&view, goal, 0), &view, goal) else {
+            panic!("expected the service to be converging");
+        };
+        let expected = format!("updated, 0/2 ready; running; {kept}{obstacle}");
+        assert!(step.text.starts_with(&expected), "{}", step.text);
+    }
+}
