@@ -429,7 +429,6 @@ async fn move_replica(session: &Session, partition: PartitionId, from: NodeId, t
 
 async fn check(session: &Session, partition: PartitionId) -> Result {
     let response = session.call(session.cluster.check_consistency(partition)).await?;
-    let equal = response.equal;
     let checked = Checked {
         partition: partition.0,
         response,
@@ -437,7 +436,7 @@ async fn check(session: &Session, partition: PartitionId) -> Result {
     session.output.show(&checked, |output| {
         table::hashes(output, [(partition.0, &checked.response)])
     })?;
-    require_equal(equal)
+    require_equal(&[checked])
 }
 
 async fn check_all(session: &Session) -> Result {
@@ -471,14 +470,20 @@ async fn check_all(session: &Session) -> Result {
                 .map(|checked| (checked.partition, &checked.response)),
         )
     })?;
-    require_equal(equal)
+    require_equal(&all.partitions)
 }
 
-fn require_equal(equal: bool) -> Result {
-    if equal {
+fn require_equal(partitions: &[Checked]) -> Result {
+    let mut responses = partitions.iter().map(|checked| &checked.response);
+    if responses.clone().any(table::has_different_hashes) {
+        return Err(Failure::failed("consistency check failed: state hashes differ")
+            .with_hint("that means corruption, so preserve the data directories"));
+    }
+    if responses.all(|response| response.equal) {
         return Ok(());
     }
-    Err(Failure::failed("consistency check failed: state hashes differ or are missing").with_hint(
-        "unreachable replicas are listed above; different hashes mean corruption, so preserve the data directories",
-    ))
+    Err(Failure::failed(
+        "consistency check incomplete: some replicas gave no hash, and no difference was found",
+    )
+    .with_hint("repeat it once `holdfast status` is healthy"))
 }

@@ -146,11 +146,16 @@ pub fn hashes<'a>(
 ) -> String {
     let mut rows = Vec::new();
     for (partition, response) in responses {
+        let answers = answered(response).count();
         for replica in &response.replicas {
-            let verdict = match (response.equal, replica.error.is_empty()) {
-                (true, _) => Text::styled("equal", Severity::Good),
-                (false, true) => Text::styled("differs or unknown", Severity::Warn),
-                (false, false) => Text::styled(&replica.error, Severity::Bad),
+            let verdict = if !replica.error.is_empty() {
+                Text::styled(format!("not compared: {}", replica.error), Severity::Warn)
+            } else if has_different_hashes(response) {
+                Text::styled("differs", Severity::Bad)
+            } else if answers == 1 && !response.equal {
+                Text::styled("not compared: no other replica responded", Severity::Warn)
+            } else {
+                Text::styled("equal", Severity::Good)
             };
             rows.push(vec![
                 cell(partition),
@@ -163,6 +168,20 @@ pub fn hashes<'a>(
         }
     }
     output.table(&["PARTITION", "INDEX", "NODE", "REPLICA", "HASH", "RESULT"], rows)
+}
+
+fn answered(response: &v1::CheckConsistencyResponse) -> impl Iterator<Item = &v1::ReplicaHash> {
+    response
+        .replicas
+        .iter()
+        .filter(|replica| replica.error.is_empty())
+}
+
+/// Whether two replicas that responded disagree. One that did not respond is no sign of corruption.
+pub fn has_different_hashes(response: &v1::CheckConsistencyResponse) -> bool {
+    let mut hashes = answered(response).map(|replica| &replica.hash);
+    let first = hashes.next();
+    hashes.any(|hash| Some(hash) != first)
 }
 
 #[cfg(test)]
@@ -208,5 +227,29 @@ mod tests {
             text.contains("nothing to move") && text.contains("thaw"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn dead_replica_is_not_a_difference() {
+        for (reported, expected) in [
+            (["ab", "ab", ""], ["equal", "equal", "not compared: down"]),
+            (["ab", "cd", ""], ["differs", "differs", "not compared: down"]),
+            (["ab", "", ""], ["no other replica responded", "down", "down"]),
+        ] {
+            let replica = |hash: &str| v1::ReplicaHash {
+                hash: hash.to_owned(),
+                error: if hash.is_empty() { "down" } else { "" }.to_owned(),
+                ..Default::default()
+            };
+            let response = v1::CheckConsistencyResponse {
+                replicas: reported.map(replica).into(),
+                ..Default::default()
+            };
+            let text = hashes(&Output::new(Format::Table), [(1, &response)]);
+            let rows: Vec<&str> = text.lines().skip(1).map(str::trim_end).collect();
+            for (index, verdict) in expected.into_iter().enumerate() {
+                assert!(rows[index].ends_with(verdict), "{text}");
+            }
+        }
     }
 }
