@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
-use machine::record::meta::{Change, ClusterMap, MoveChange, MoveState, Noop, SlotMove};
+use machine::record::meta::{Change, ClusterMap, MoveChange, MoveState, NodeState, Noop, SlotMove};
 use machine::record::slot_set::SlotSet;
 use node::meta::allocated;
 use node::{Core, MetaWriter, ServerError};
@@ -98,7 +98,26 @@ pub(super) async fn list(core: &Core) -> Result<v1::ListSlotMovesResponse, Serve
             "a snapshot set to complete".clone_into(&mut described.waiting_for);
         }
     }
+    for (described, entry) in moves.iter_mut().zip(map.moves()) {
+        if let Some(obstacle) = removed_builder(entry, &map) {
+            described.waiting_for = obstacle;
+        }
+    }
     Ok(v1::ListSlotMovesResponse { moves })
+}
+
+/// Explains a recovery that cannot end, because only the node that it was assigned to can carry it out.
+fn removed_builder(entry: &SlotMove, map: &ClusterMap) -> Option<String> {
+    let node = entry.recovery?.node;
+    let is_removed = map
+        .node(node)
+        .is_none_or(|node| node.state() == NodeState::Removed);
+    (entry.is_active() && is_removed).then(|| {
+        format!(
+            "node {node}, which was removed; run `holdfast partition cancel-move {}`, and recover partition {} again",
+            entry.id, entry.source
+        )
+    })
 }
 
 fn describe(entry: &SlotMove, map: &ClusterMap) -> v1::SlotMove {
@@ -220,4 +239,33 @@ async fn slot_sizes(core: &Core, partition: PartitionId) -> Result<BTreeMap<Slot
         *by_slot.entry(slot).or_default() += size_bytes;
     }
     Ok(by_slot)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use machine::record::meta::Recovery;
+
+    #[test]
+    fn recovery_on_a_removed_node_says_what_to_do() {
+        let map = ClusterMap::default();
+        let mut entry = SlotMove {
+            id: 7,
+            source: 5,
+            ..SlotMove::default()
+        };
+        entry.set_state(MoveState::Copying);
+        assert_eq!(removed_builder(&entry, &map), None);
+        entry.recovery = Some(Recovery {
+            node: 4,
+            ..Recovery::default()
+        });
+        let text = removed_builder(&entry, &map).unwrap();
+        assert!(
+            text.starts_with("node 4, which was removed") && text.contains("cancel-move 7"),
+            "{text}"
+        );
+        entry.set_state(MoveState::Cancelled);
+        assert_eq!(removed_builder(&entry, &map), None);
+    }
 }

@@ -76,13 +76,12 @@ async fn follow(session: &Session, mut current: v1::SlotMove, view: &View) -> Re
         let tenths = (10 * current.copied_bytes / current.size_bytes.max(1)).min(9) as u32;
         let stage = (current.attempts.max(1), tenths, current.waiting_for.clone());
         if shown.replace(stage.clone()) != Some(stage) {
-            let mut text = match current.copied_bytes {
-                0 => "copying".to_owned(),
-                bytes => format!("copied {}", size(bytes)),
+            let mut text = match (current.copied_bytes, current.waiting_for.as_str()) {
+                (0, "") => "copying".to_owned(),
+                (0, what) => format!("waiting for {what}"),
+                (bytes, "") => format!("copied {}", size(bytes)),
+                (bytes, what) => format!("copied {}; waiting for {what}", size(bytes)),
             };
-            if !current.waiting_for.is_empty() {
-                text = format!("{text}; waiting for {}", current.waiting_for);
-            }
             if !current.error.is_empty() {
                 text = format!("{text}; an earlier attempt was aborted: {}", current.error);
             }
