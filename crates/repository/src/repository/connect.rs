@@ -62,11 +62,9 @@ pub fn local_directory(url: &str) -> Option<PathBuf> {
 /// Opens a directory as a store. Files and their directories are fsynced, so a manifest that survives a power
 /// loss references only files that do too.
 fn open_directory(url: &Url, config: &Config, create: bool) -> Result<Arc<dyn ObjectStore>, Error> {
-    let local = |text: String| Error::new("open repository", &config.url, Cause::Local(text));
-    let path = local_directory(url.as_str()).ok_or_else(|| {
-        let text = "the URL is not a local path; use file:///path".to_owned();
-        Error::new("open repository", &config.url, Cause::Invalid(text))
-    })?;
+    let invalid = |text: String| Error::new("open repository", &config.url, Cause::Invalid(text));
+    let path = local_directory(url.as_str())
+        .ok_or_else(|| invalid("the URL is not a local path; use file:///path".to_owned()))?;
     if create {
         // A new repository is private. An existing one keeps its mode, since other programs may read it.
         let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
@@ -76,7 +74,11 @@ fn open_directory(url: &Url, config: &Config, create: bool) -> Result<Arc<dyn Ob
                 .mode(0o700)
                 .create(&path)
         });
-        created.map_err(|error| local(error.to_string()))?;
+        created.map_err(|error| {
+            invalid(format!(
+                "cannot create its directory: {error}; check that it is mounted"
+            ))
+        })?;
     } else if !path.is_dir() {
         return Err(Error::new("open repository", &config.url, Cause::Missing));
     }
@@ -107,5 +109,19 @@ mod tests {
             let cause = open(&config, false).err().map(|error| error.cause);
             assert!(matches!(cause, Some(Cause::Invalid(_))), "{url}: {cause:?}");
         }
+    }
+
+    #[test]
+    fn directory_that_cannot_be_created_is_invalid_configuration() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let config = Config {
+            url: format!("file://{}/repository", file.path().display()),
+            ..Config::default()
+        };
+        let cause = open(&config, true).err().map(|error| error.cause);
+        assert!(
+            matches!(&cause, Some(Cause::Invalid(text)) if text.contains("mounted")),
+            "{cause:?}"
+        );
     }
 }
