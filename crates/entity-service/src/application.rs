@@ -74,6 +74,9 @@ impl Application {
             }
             return match selected {
                 Some(selected) if removed == 0 && !result.is_requested => {
+                    if self.was_cancelled(&cancel).await? {
+                        return Ok(v1::CanceledMessages { removed: 1 });
+                    }
                     let text = format!(
                         "{} has no {selected} that is pending, running or parked",
                         cancel.entity
@@ -82,6 +85,25 @@ impl Application {
                 }
                 Some(_) | None => Ok(v1::CanceledMessages { removed }),
             };
+        }
+    }
+
+    /// Whether an earlier cancellation has ended the request, so that this one is a repetition.
+    async fn was_cancelled(&self, cancel: &Cancel) -> Result<bool, ServerError> {
+        if cancel.request_id.is_empty() {
+            return Ok(false);
+        }
+        let request = entity_machine::RequestId {
+            entity: cancel.entity.clone(),
+            request_id: cancel.request_id.clone(),
+        };
+        match self.query(EntityQueryKind::Result(request)).await {
+            Ok((result, _)) => {
+                let error = result.outcome.and_then(|outcome| outcome.error);
+                Ok(error.is_some_and(|error| error.message == types::entity::CANCELLED))
+            }
+            Err(ServerError::Refused(refusal)) if refusal.kind() == RefusalKind::NotFound => Ok(false),
+            Err(error) => Err(error),
         }
     }
 

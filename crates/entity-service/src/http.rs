@@ -116,16 +116,10 @@ async fn forward(operation: Operation, segments: Segments, request: Request) -> 
                 if head.uri.query().is_some() {
                     return Err(Status::invalid_argument("a signal has no query parameters"));
                 }
-                // The wait that took it would fail, although its sender could still correct it.
-                if let Some(error) = serde_json::from_slice::<Value>(&call.payload)
-                    .err()
-                    .filter(|_| !call.payload.is_empty())
-                {
-                    return Err(Status::invalid_argument(format!(
-                        "a signal must be JSON: {error}"
-                    )));
-                }
+                require_json("a signal", &call.payload)?;
                 call.set_kind(EntityCallKind::CallSignal);
+            } else if call.kind() == EntityCallKind::CallSend {
+                require_json("a one-way message", &call.payload)?;
             }
             let success = match call.kind() {
                 EntityCallKind::CallSend | EntityCallKind::CallSignal => StatusCode::ACCEPTED,
@@ -144,6 +138,15 @@ async fn forward(operation: Operation, segments: Segments, request: Request) -> 
             })
         }
     }
+}
+
+/// Checks a payload that is only stored now. Its handler would fail later, when the sender can no longer correct it.
+fn require_json(what: &str, payload: &[u8]) -> Result<(), Status> {
+    if payload.is_empty() {
+        return Ok(());
+    }
+    let parsed = serde_json::from_slice::<Value>(payload).map(drop);
+    parsed.map_err(|error| Status::invalid_argument(format!("{what} must be JSON: {error}")))
 }
 
 /// Returns a gRPC request with the credentials and the other metadata of the HTTP one.

@@ -206,7 +206,7 @@ impl Entities {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the request has ended or is unknown, or if its handler [may be compensating](crate::Context::allow_cancel).
+    /// `Invalid` if the request is unknown or has ended otherwise than as cancelled, or if its handler [may be compensating](crate::Context::allow_cancel).
     pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
         self.route.cancel(entity, request_id).await
     }

@@ -125,8 +125,8 @@ class Entities:
     async def cancel(self, entity: str, request_id: str) -> None:
         """Removes a pending message, or makes a handler's current sleep or next step raise `Cancelled`.
 
-        The handler may still succeed, which `result` shows. Raises `INVALID` if the request has ended, or
-        if its handler may be compensating; see `Context.allow_cancel`.
+        The handler may still succeed, which `result` shows. Raises `INVALID` if the request has ended
+        otherwise than as cancelled, or if its handler may be compensating; see `Context.allow_cancel`.
         """
         await self._request("cancel_request", entity=entity, request_id=request_id)
 

@@ -180,12 +180,15 @@ impl Records {
         }
     }
 
-    /// Removes a caller's pending message. Returns whether there was one.
+    /// Removes a caller's pending message. Returns whether there was one, or an earlier cancellation has ended it.
     pub fn cancel(&mut self, entity: &str, request_id: &str) -> bool {
         let request = self.requests.get_mut(&(entity.to_owned(), request_id.to_owned()));
-        let Some(request) = request.filter(|request| request.result.is_none()) else {
+        let Some(request) = request else {
             return false;
         };
+        if let Some(result) = &request.result {
+            return result.as_ref().is_err_and(Error::is_cancelled);
+        }
         request.result = Some(Err(Error::new(ErrorKind::Rejected, limits::CANCELLED)));
         self.messages
             .retain(|_, message| message.entity != entity || message.request_id != request_id);

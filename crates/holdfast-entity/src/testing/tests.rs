@@ -263,6 +263,8 @@ async fn a_wait_ends_with_a_signal_a_cancellation_or_the_clock() {
     );
     assert!(result("w/cancelled").await.unwrap_err().is_cancelled());
     assert!(result("w/forgotten").await.unwrap_err().is_timed_out());
+    assert_eq!(kit.cancel("w/cancelled", "r").await, Ok(()));
+    assert!(kit.cancel("w/late", "r").await.is_err());
 }
 
 #[tokio::test(start_paused = true)]

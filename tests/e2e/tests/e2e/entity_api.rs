@@ -99,6 +99,7 @@ async fn check_http_errors(http: &Connection) -> Result<()> {
         ("missing/note/a/append", "", 404, "", "service missing not found"),
         ("notes/note/%FF/append", "", 400, "", "UTF-8"),
         ("notes/note%2Fa/b/append", "", 400, "", "must not contain"),
+        ("notes/note/a/append?kind=send", "{", 400, "", "must be JSON"),
         ("notes/note/a/append?kind=wake", "", 400, "", "`kind=wake`"),
         (
             "notes/note/a/append?delay_ms=1",
@@ -143,10 +144,10 @@ async fn entities_are_called_over_http() -> Result<()> {
         post(&http, &format!("{path}?kind=read"), &[], "").await?,
         (200, json!(3))
     );
-    let sent = post(&http, &format!("{path}?kind=send&delay_ms=10"), &[], "d").await?;
+    let sent = post(&http, &format!("{path}?kind=send&delay_ms=10"), &[], "4").await?;
     assert_eq!(sent, (202, Value::Null));
     until("the message is delivered", TIMEOUT, || async {
-        Ok((client.entity(&service, "note/a/b c").await?.state == b"\"abcd\"").then_some(()))
+        Ok((client.entity(&service, "note/a/b c").await?.state == b"\"abc4\"").then_some(()))
     })
     .await?;
     check_http_errors(&http).await?;

@@ -188,10 +188,28 @@ async fn invocations_are_listed_and_cancelled_and_the_guard_protects_entities() 
             &["was cancelled"],
         )?;
     }
+    program.check("entity cancel notes note/a --request-id first", 0, &["removed"])?;
     program.check(
-        "entity cancel notes note/a --request-id first",
+        "entity cancel notes note/a --request-id unknown",
         1,
         &["has no request"],
+    )?;
+
+    program.check("entity call notes note/a nap --send --request-id fourth", 0, &[])?;
+    until("the handler sleeps again", TIMEOUT, || async {
+        let running = program.json("entity invocations notes --journal")?["invocations"][0].take();
+        Ok((running["delay_ms"].as_u64() > Some(0)).then_some(()))
+    })
+    .await?;
+    program.check(
+        "entity cancel notes note/a --request-id fourth --force --yes",
+        0,
+        &["removed"],
+    )?;
+    program.check(
+        "entity result notes note/a fourth",
+        1,
+        &["has dropped the request"],
     )?;
 
     program.write(

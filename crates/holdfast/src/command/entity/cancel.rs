@@ -26,8 +26,8 @@ pub struct Args {
     /// The request ID of a call or a message
     #[arg(long, group = "which", value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     request_id: Option<String>,
-    /// End the invocation with the ID MESSAGE without letting it compensate; its steps so far stay in effect
-    #[arg(long, conflicts_with = "request_id")]
+    /// End the invocation without letting it compensate; its steps so far stay in effect
+    #[arg(long)]
     force: bool,
     /// With --force, do not prompt for confirmation
     #[arg(long)]
@@ -61,23 +61,47 @@ fn request(target: &Target) -> v1::CancelMessagesRequest {
     }
 }
 
+/// The ID of the invocation or message that has this request ID.
+fn message_of(entity: &v1::EntityInfo, request_id: &str) -> Option<u64> {
+    let mut unfinished = entity
+        .running
+        .iter()
+        .chain(&entity.parked)
+        .chain(&entity.messages);
+    unfinished
+        .find(|message| message.request_id == request_id)
+        .map(|message| message.id)
+}
+
 /// `holdfast entity cancel`.
 pub async fn run(session: &Session, args: Args) -> Result {
     let Target { service, entity } = &args.target;
-    let message = args.message.unwrap_or_default();
-    if args.force && !args.yes {
-        confirm(
-            &format!("this ends invocation {message} of {entity} without undoing its steps"),
-            entity,
-        )?;
-    }
-    let cancelled = match &args.request_id {
-        Some(id) => {
+    let hint = format!("see: holdfast entity get {service} {entity}");
+    let message = match &args.request_id {
+        Some(id) if args.force => {
+            let found = session.call(session.cluster.entity(service, entity)).await;
+            message_of(
+                &with_service_hint(session, service, found, hint.clone()).await?,
+                id,
+            )
+        }
+        _ => args.message,
+    };
+    let cancelled = match message {
+        // A request that is not listed has not begun or has ended, so there is nothing to force.
+        None => {
+            let id = args.request_id.as_deref().unwrap_or_default();
             session
                 .call(session.cluster.cancel_entity_request(service, entity, id))
                 .await
         }
-        None => {
+        Some(message) => {
+            if args.force && !args.yes {
+                confirm(
+                    &format!("this ends invocation {message} of {entity} without undoing its steps"),
+                    entity,
+                )?;
+            }
             let request = v1::CancelMessagesRequest {
                 message,
                 force: args.force,
@@ -88,7 +112,6 @@ pub async fn run(session: &Session, args: Args) -> Result {
                 .await
         }
     };
-    let hint = format!("see: holdfast entity get {service} {entity}");
     if with_service_hint(session, service, cancelled, hint)
         .await?
         .removed
