@@ -5,6 +5,7 @@ mod exec;
 use super::Session;
 use super::service::change::Force;
 use super::service::display::state;
+use super::service::hosts::HostNames;
 use super::service::names::{InstanceRef, list_hint, name};
 use super::service::show::{find, with_service_hint};
 use super::service::table;
@@ -127,7 +128,8 @@ pub async fn run(session: Session, args: Args) -> Result {
         Command::List { service } => {
             let view = find(&session, &service).await?;
             let sites = ServiceSites::fetch(&session, &view).await;
-            let mut tables = vec![table::instances(&session.output, &view, &sites)];
+            let hosts = HostNames::fetch(&session).await;
+            let mut tables = vec![table::instances(&session.output, &view, &sites, &hosts)];
             tables.extend(sites.table(&session.output));
             let list = List {
                 instances: view.instances,
@@ -203,17 +205,18 @@ async fn describe(session: &Session, target: &Target) -> Result {
     // The description is useful without the measurements.
     let measured = session.call(session.cluster.usage(&target.service)).await.ok();
     let usage = measured.and_then(|mut measured| measured.instances.remove(&instance.id));
+    let hosts = HostNames::fetch(session).await;
     let shown = Description {
         instance,
         usage,
         events,
     };
-    session
-        .output
-        .show(&shown, |output| text(output, &shown, has_sites, view.now_ms))
+    session.output.show(&shown, |output| {
+        text(output, &shown, &hosts, has_sites, view.now_ms)
+    })
 }
 
-fn text(output: &Output, shown: &Description, has_sites: bool, now_ms: u64) -> String {
+fn text(output: &Output, shown: &Description, hosts: &HostNames, has_sites: bool, now_ms: u64) -> String {
     let instance = &shown.instance;
     let mut rows = vec![
         vec![cell("id"), cell(instance.id)],
@@ -225,7 +228,7 @@ fn text(output: &Output, shown: &Description, has_sites: bool, now_ms: u64) -> S
         ],
         vec![cell("version"), cell(instance.version)],
         vec![cell("incarnation"), cell(instance.incarnation)],
-        vec![cell("host"), cell(table::number_or(instance.host, "-"))],
+        vec![cell("host"), cell(hosts.of(instance.host))],
     ];
     rows.extend(name(instance).map(|name| vec![cell("name"), cell(name)]));
     if !instance.role.is_empty() {
@@ -302,7 +305,13 @@ mod tests {
             events: vec![event],
             usage: None,
         };
-        let text = text(&Output::new(Format::Table), &shown, false, 0);
+        let text = text(
+            &Output::new(Format::Table),
+            &shown,
+            &HostNames::default(),
+            false,
+            0,
+        );
         for part in [
             "incarnation   3",
             "host          -",

@@ -7,6 +7,7 @@ mod convert;
 pub mod display;
 mod explain;
 mod groups;
+pub mod hosts;
 pub mod logs;
 pub mod names;
 mod scale;

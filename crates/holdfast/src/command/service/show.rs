@@ -177,6 +177,7 @@ pub async fn get(session: &Session, service: &ServiceName, version: Option<u64>)
 pub async fn describe(session: &Session, service: &ServiceName) -> Result {
     let view = find(session, service).await?;
     let sites = ServiceSites::fetch(session, &view).await;
+    let hosts = super::hosts::HostNames::fetch(session).await;
     let application = shards::application_of(session, &view).await;
     // The caller may not be allowed to list the plans.
     let plans = session.call(session.cluster.changes(Some(service))).await;
@@ -186,7 +187,15 @@ pub async fn describe(session: &Session, service: &ServiceName) -> Result {
         application: application.as_ref().map(shards::to_json),
     };
     sites.show(&session.output, &description, |output| {
-        table::service(output, &view, &sites, &plans, application.as_ref(), now_ms())
+        table::service(
+            output,
+            &view,
+            &sites,
+            &hosts,
+            &plans,
+            application.as_ref(),
+            now_ms(),
+        )
     })
 }
 

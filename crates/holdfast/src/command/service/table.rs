@@ -1,6 +1,7 @@
 //! Tables of services, instances, operations and events.
 
 use super::display::{component_size, desired, health, or_dash, state};
+use super::hosts::HostNames;
 use super::names::name;
 use crate::command::change::render;
 use crate::command::entity::shards;
@@ -62,11 +63,12 @@ pub fn service(
     output: &Output,
     view: &v1::ServiceView,
     sites: &ServiceSites,
+    hosts: &HostNames,
     plans: &[v1::ChangePlan],
     application: Option<&v1::Application>,
     wall_ms: u64,
 ) -> String {
-    let mut parts = vec![output.table(&["SERVICE", ""], summary(view, wall_ms))];
+    let mut parts = vec![output.table(&["SERVICE", ""], summary(view, hosts, wall_ms))];
     parts.extend(
         view.conflicts
             .iter()
@@ -75,7 +77,7 @@ pub fn service(
     parts.extend(application.map(|application| shards::summary(output, application)));
     parts.extend(sites.table(output));
     if !view.instances.is_empty() {
-        parts.push(instances(output, view, sites));
+        parts.push(instances(output, view, sites, hosts));
     }
     let mut shown = view.operations.clone();
     if !plans.is_empty() {
@@ -124,7 +126,7 @@ fn recipe_row(component: &v1::Component) -> Option<Vec<Text>> {
     Some(vec![cell(format!("recipe of {}", component.name)), text])
 }
 
-fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
+fn summary(view: &v1::ServiceView, hosts: &HostNames, wall_ms: u64) -> Vec<Vec<Text>> {
     let service = view.service.clone().unwrap_or_default();
     let status = service.status.clone().unwrap_or_default();
     let number = match service.scaled {
@@ -200,7 +202,7 @@ fn summary(view: &v1::ServiceView, wall_ms: u64) -> Vec<Vec<Text>> {
             cell(format!("{}, epoch {}", owner.name, owner.epoch)),
         ]);
     }
-    let avoided = avoided(&status.troubles, view.now_ms);
+    let avoided = avoided(&status.troubles, hosts, view.now_ms);
     if !avoided.is_empty() {
         rows.push(vec![cell("hosts avoided"), cell(avoided)]);
     }
@@ -260,7 +262,7 @@ fn security_rows(view: &v1::ServiceView, service: &v1::Service) -> Vec<Vec<Text>
 }
 
 /// Lists hosts that were recently lost or failed to start an instance.
-fn avoided(failures: &[v1::Trouble], now_ms: u64) -> String {
+fn avoided(failures: &[v1::Trouble], hosts: &HostNames, now_ms: u64) -> String {
     let mut locations: BTreeMap<String, usize> = BTreeMap::new();
     for failure in failures {
         if failure.at_ms.saturating_add(HOST_FAILURE_TTL_MS) > now_ms {
@@ -269,7 +271,7 @@ fn avoided(failures: &[v1::Trouble], now_ms: u64) -> String {
                 zone => format!(" in {zone}"),
             };
             *locations
-                .entry(format!("host {}{zone}", failure.host))
+                .entry(format!("host {}{zone}", hosts.of(failure.host)))
                 .or_default() += 1;
         }
     }
@@ -331,7 +333,7 @@ pub fn number_or(number: u64, none: &str) -> String {
 }
 
 /// Instances of a service. Those of components have a name and a role in place of their ordinal.
-pub fn instances(output: &Output, view: &v1::ServiceView, sites: &ServiceSites) -> String {
+pub fn instances(output: &Output, view: &v1::ServiceView, sites: &ServiceSites, hosts: &HostNames) -> String {
     let mut instances: Vec<&v1::Instance> = view.instances.iter().collect();
     let has_names = instances.iter().any(|instance| !instance.component.is_empty());
     if has_names {
@@ -351,7 +353,7 @@ pub fn instances(output: &Output, view: &v1::ServiceView, sites: &ServiceSites) 
             state(instance),
             cell(time(view.now_ms.saturating_sub(instance.since_ms))),
             cell(instance.version),
-            cell(number_or(instance.host, "-")),
+            cell(hosts.of(instance.host)),
         ]);
         row.extend(sites.cells(instance));
         row.extend([cell(addresses(instance)), cell(note(instance))]);

@@ -113,6 +113,7 @@ fn describe_shows_all_sections() {
         &output(),
         &view,
         &ServiceSites::default(),
+        &HostNames([(2, "west".to_owned()), (3, "east".to_owned())].into()),
         &[],
         None,
         4 * 24 * 60 * 60 * 1000,
@@ -121,9 +122,9 @@ fn describe_shows_all_sections() {
         "instances           2 (manual)",
         "last good version   3",
         "schedule            2 to 8 instances from Mon 00:00 until Mon 01:00 UTC",
-        "hosts avoided       host 3 in b: 2 failures",
+        "hosts avoided       host east in b: 2 failures",
         "from version 3 to version 4, rolling, 1 failure",
-        "7          1         not ready   1.5 s   4         2      http=10.0.0.2:4711   1 failure; ended with status 1",
+        "7          1         not ready   1.5 s   4         west   http=10.0.0.2:4711   1 failure; ended with status 1",
         "1 to 2      80 requests a second",
         "instance 7 not ready -> pending: ended with status 1",
     ] {
@@ -164,7 +165,15 @@ fn list_and_describe_show_the_remedy() {
     view.remedy = "holdfast service logs team-a/web".to_owned();
     let list = services(&output(), &list_of(view.clone()), &[1]);
     assert!(list.contains("NEXT") && list.ends_with(&view.remedy), "{list}");
-    let text = service(&output(), &view, &ServiceSites::default(), &[], None, 0);
+    let text = service(
+        &output(),
+        &view,
+        &ServiceSites::default(),
+        &HostNames::default(),
+        &[],
+        None,
+        0,
+    );
     let next = text.lines().find(|line| line.starts_with("next "));
     assert!(next.is_some_and(|line| line.ends_with(&view.remedy)), "{text}");
 }
@@ -178,8 +187,17 @@ fn describe_shows_an_update_once() {
         ..Default::default()
     };
     view.operations = vec![operation("update"), operation("backup")];
-    let describe =
-        |plans: &[v1::ChangePlan]| service(&output(), &view, &ServiceSites::default(), plans, None, 0);
+    let describe = |plans: &[v1::ChangePlan]| {
+        service(
+            &output(),
+            &view,
+            &ServiceSites::default(),
+            &HostNames::default(),
+            plans,
+            None,
+            0,
+        )
+    };
     assert!(describe(&[]).contains("the update operation"));
     let text = describe(&[v1::ChangePlan::default()]);
     assert!(
