@@ -26,8 +26,14 @@ pub struct Args {}
 pub async fn run(output: &Output) -> Result {
     require_root()?;
     let host = Host::load_enrolled()?;
-    let mut findings = vec![progress(&host).await];
-    findings.extend(host.roles.iter().map(|role| process(*role)));
+    let is_removed = host.stage == Stage::Running && is_controller_removed(&host).await.unwrap_or(false);
+    let mut findings = vec![progress(&host, is_removed).await];
+    // A removed controller cannot be started again.
+    let expected = host
+        .roles
+        .iter()
+        .filter(|role| !(is_removed && **role == HostRole::Controller));
+    findings.extend(expected.map(|role| process(*role)));
     findings.extend(checks::private_keys(&host));
     findings.extend(host.has(HostRole::Controller).then(checks::fsync));
     findings.extend(controllers(&host).await);
@@ -59,7 +65,17 @@ pub async fn run(output: &Output) -> Result {
     }
 }
 
-async fn progress(host: &Host) -> Finding {
+async fn is_controller_removed(host: &Host) -> Result<bool> {
+    if !host.has(HostRole::Controller) {
+        return Ok(false);
+    }
+    let nodes = host.client()?.nodes().await?;
+    Ok(!nodes
+        .iter()
+        .any(|node| host.is_node(node) && node.state() != v1::NodeState::Removed))
+}
+
+async fn progress(host: &Host, is_removed: bool) -> Finding {
     let failed = |text: &str| Finding::new("setup", Level::Failed, text);
     // Only a controller's identity may list the hosts.
     let is_replaced = async || host.is_replaced(&host.client()?).await;
@@ -67,6 +83,9 @@ async fn progress(host: &Host) -> Finding {
         Stage::Running if is_replaced().await.unwrap_or(false) => {
             failed("another host has replaced this one; run `holdfast setup --leave`")
         }
+        Stage::Running if is_removed => failed(
+            "its controller was removed from the cluster; run `holdfast setup --leave`, and join again if you still need the host",
+        ),
         Stage::Running if std::net::TcpListener::bind((host.address, 0)).is_err() => failed(&format!(
             "this host no longer has the address {}; restore it, or run `holdfast setup --leave` and join again",
             host.address
@@ -83,10 +102,7 @@ async fn progress(host: &Host) -> Finding {
 fn process(role: HostRole) -> Finding {
     let unit = system::unit(role);
     if !system::is_running(role) {
-        let text = format!(
-            "the {role} does not run; see `journalctl --unit {unit}`, and start it with `holdfast setup`"
-        );
-        return Finding::new("processes", Level::Failed, text);
+        return Finding::new("processes", Level::Failed, checks::why_stopped(role));
     }
     if role == HostRole::Agent
         && let Err(error) = system::check_attached()

@@ -1,7 +1,7 @@
 //! The checks of `holdfast setup` and `holdfast doctor`. None changes anything.
 
 use super::files::ConfigFile;
-use super::host::{Host, ISSUING_KEY, KEYRING, Layout};
+use super::host::{CONFIG, Host, ISSUING_KEY, KEYRING, Layout};
 use super::{files, system};
 use crate::command::now_ms;
 use crate::output::{one_line, time};
@@ -92,6 +92,22 @@ pub fn units(host: &Host) -> Vec<Finding> {
         )
     };
     missing.map(finding).collect()
+}
+
+/// Says why the process of a role does not run, as far as that is known.
+pub fn why_stopped(role: HostRole) -> String {
+    describe_stop(role, Path::new(CONFIG))
+}
+
+fn describe_stop(role: HostRole, config: &Path) -> String {
+    if role == HostRole::Controller
+        && let Err(error) = crate::config::layered(Some(config), [], &crate::config::Overrides::default())
+    {
+        let error = one_line(&error.to_string());
+        return format!("the {role} does not run; correct {}: {error}", config.display());
+    }
+    let unit = system::unit(role);
+    format!("the {role} does not run; see `journalctl --unit {unit}`, and start it with `holdfast setup`")
 }
 
 /// Listens on the ports that others must reach: those of a controller, and one for instances.
@@ -380,5 +396,14 @@ mod tests {
         assert_eq!(foreign_ports(table, Some(999)).collect::<Vec<_>>(), [5432]);
         let postgres = Recipe::find("postgres", None).unwrap();
         assert!(listener_ports(&postgres).unwrap().contains(&5432));
+    }
+
+    #[test]
+    fn stopped_controller_is_explained_by_its_configuration() {
+        let config = tempfile::NamedTempFile::new().unwrap();
+        let text = || describe_stop(HostRole::Controller, config.path());
+        assert!(text().contains("journalctl"), "{}", text());
+        std::fs::write(config.path(), "[snapshots]\nrepositry = 'file:///srv'\n").unwrap();
+        assert!(text().contains("snapshots.repositry"), "{}", text());
     }
 }

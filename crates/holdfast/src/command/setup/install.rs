@@ -3,7 +3,7 @@
 use super::files::{self, ConfigFile};
 use super::host::{CONFIG_DIR, Host, INSTANCE_USER, ISSUING_KEY, KEYRING, Layout, Stage};
 use super::plan::{self, Plan};
-use super::{access, credentials, system};
+use super::{access, checks, credentials, system};
 use crate::context::ContextFile;
 use crate::failure::{Failure, Result};
 use crate::output::Output;
@@ -246,13 +246,21 @@ async fn finish(host: &mut Host, client: &Client) -> Result {
 async fn has_joined(host: &Host, role: HostRole, client: &Client) -> Result<bool> {
     if role == HostRole::Controller {
         let own = client.for_endpoint(&host.listen_addresses()[0].to_string())?;
-        return Ok(own.describe_node().await?.not_ready_reasons.is_empty());
+        return match own.describe_node().await {
+            Ok(node) if node.not_ready_reasons.is_empty() => Ok(true),
+            Ok(node) => Err(Failure::failed(node.not_ready_reasons.join("; "))),
+            Err(error) if system::is_running(role) => Err(error.into()),
+            Err(_) => Err(Failure::failed(checks::why_stopped(role))),
+        };
+    }
+    if !system::is_running(role) {
+        return Err(Failure::failed(checks::why_stopped(role)));
     }
     if role == HostRole::Agent {
         return system::check_attached().map(|()| true);
     }
     // The process writes this file from a controller's response.
-    Ok(Layout::of(role).controllers().exists() && system::is_running(role))
+    Ok(Layout::of(role).controllers().exists())
 }
 
 /// Removes the lost controller of this name, once its data replicas have been rebuilt elsewhere.

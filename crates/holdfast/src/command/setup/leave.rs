@@ -74,6 +74,7 @@ async fn leave(host: &mut Host, global: &Global) -> Result<Option<String>> {
     if !own.is_empty() {
         check_remaining(&others)?;
     }
+    let expected = active(&others).count();
     let client = client.with_endpoints(others.iter().map(|node| &node.client_address))?;
     // A repetition needs them once this host's own controller has stopped.
     host.controllers = client.endpoints();
@@ -91,6 +92,12 @@ async fn leave(host: &mut Host, global: &Global) -> Result<Option<String>> {
     for node in own {
         client.remove_node(NodeId(node.id)).await?;
         eprintln!("removed the controller");
+        // Another host may have been leaving at the same time. A warning must not interrupt the remaining steps.
+        if let Ok(nodes) = client.nodes().await
+            && active(&nodes).count() < expected
+        {
+            warn_if_too_few(&nodes);
+        }
     }
     stop(host, HostRole::Controller).await?;
     let certificates = Certificate::read_all(&host.identity().cert());
@@ -106,28 +113,33 @@ fn is_stopped(host: &Host) -> bool {
     !host.roles.iter().any(|role| system::is_running(*role))
 }
 
+fn active(nodes: &[v1::Node]) -> impl Iterator<Item = &v1::Node> {
+    nodes.iter().filter(|node| node.state() == v1::NodeState::Active)
+}
+
+fn warn_if_too_few(remaining: &[v1::Node]) {
+    let left = active(remaining).count();
+    if left < REPLICATION_FACTOR {
+        eprintln!(
+            "warning: that leaves {}, too few to tolerate a failure",
+            count(left, "controller")
+        );
+    }
+}
+
 fn check_remaining(others: &[v1::Node]) -> Result {
-    let active = others.iter().filter(|node| node.state() == v1::NodeState::Active);
-    if let Some(down) = active.clone().find(|node| node.detector() != v1::Liveness::Alive) {
+    if let Some(down) = active(others).find(|node| node.detector() != v1::Liveness::Alive) {
         return Err(Failure::failed(format!(
             "the controller {} is unreachable, so the cluster cannot spare this one",
             down.name
         ))
         .with_hint("bring it back, or replace it"));
     }
-    match active.count() {
-        0 => {
-            return Err(Failure::failed("this is the last controller")
-                .with_hint("add another first, or just stop the units"));
-        }
-        left @ 1..REPLICATION_FACTOR => {
-            eprintln!(
-                "warning: that leaves {}, too few to tolerate a failure",
-                count(left, "controller")
-            );
-        }
-        _ => {}
+    if active(others).next().is_none() {
+        return Err(Failure::failed("this is the last controller")
+            .with_hint("add another first, or just stop the units"));
     }
+    warn_if_too_few(others);
     Ok(())
 }
 

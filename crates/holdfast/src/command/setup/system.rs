@@ -7,6 +7,7 @@ use crate::progress::WaitNotice;
 use auth::certificates::HostRole;
 use holdfast_file::WriteOptions;
 use nix::unistd::User;
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -14,11 +15,15 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use tokio::time::Instant;
 
 const LOCK: &str = "/run/holdfast-setup.lock";
 /// The directories that root's PATH may lack after `su`.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a wait keeps its causes to itself, and how many different ones it then prints.
+const QUIET_WAIT: Duration = Duration::from_secs(10);
+const MAX_CAUSES: usize = 8;
 
 /// Keeps a second `setup` from running at the same time.
 pub fn lock() -> Result<File> {
@@ -200,15 +205,22 @@ pub fn check_attached() -> Result {
     ))
 }
 
-/// Polls until `is_done` returns true. Its errors count as false, until `limit` has passed.
+/// Polls until `is_done` returns true. Its errors count as false, until `limit` has passed. Once the wait is longer
+/// than a normal start, each of them is printed once.
 pub async fn wait(what: &str, limit: Duration, mut is_done: impl AsyncFnMut() -> Result<bool>) -> Result {
+    let started = Instant::now();
     let mut cause = String::new();
+    let mut shown = BTreeSet::new();
     let poll = async {
         loop {
             match is_done().await {
                 Ok(true) => return,
                 Ok(false) => cause.clear(),
                 Err(error) => cause = format!(": {error}"),
+            }
+            let is_due = !cause.is_empty() && started.elapsed() >= QUIET_WAIT && shown.len() < MAX_CAUSES;
+            if is_due && shown.insert(cause.clone()) {
+                eprintln!("still waiting for {what}{cause}");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
