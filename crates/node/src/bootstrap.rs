@@ -278,6 +278,22 @@ async fn wait_meta_open(core: &Core) {
     }
 }
 
+/// The join request of a node that is a member already. It changes nothing but the node's addresses.
+pub(crate) fn member_request(identity: &Identity, name: &str, addresses: &Addresses) -> JoinRequest {
+    JoinRequest {
+        format: crate::join::FORMAT,
+        node_id: identity.node.0,
+        incarnation: identity.incarnation.0,
+        peer_address: addresses.peer.clone(),
+        client_address: addresses.client.clone(),
+        http_address: addresses.http.clone(),
+        name: name.to_owned(),
+        version: types::epoch::CLUSTER_VERSION.0,
+        cluster_id: identity.cluster.0,
+        ..JoinRequest::default()
+    }
+}
+
 /// Requests a replacement meta replica from the peers and returns its id.
 async fn request_meta_replica(
     core: &Arc<Core>,
@@ -298,18 +314,9 @@ async fn request_meta_replica(
     }
     tracing::warn!(?addresses, "requesting a replacement meta replica");
     let request = JoinRequest {
-        format: crate::join::FORMAT,
-        node_id: local.identity.node.0,
-        incarnation: local.identity.incarnation.0,
-        peer_address: local.addresses.peer.clone(),
-        client_address: local.addresses.client.clone(),
-        http_address: local.addresses.http.clone(),
-        name: local.name.clone(),
-        version: types::epoch::CLUSTER_VERSION.0,
-        cluster_id: local.identity.cluster.0,
         meta_lost: true,
         meta_replica_lost: lost.map_or(0, |lost| lost.0),
-        ..JoinRequest::default()
+        ..member_request(&local.identity, &local.name, &local.addresses)
     };
     let reply = crate::join::request_join(&core.env().net, &addresses, &request)
         .await

@@ -134,6 +134,9 @@ pub struct RaftConfig {
     pub election_min_ms: u64,
     /// Maximum election timeout, in milliseconds. It must exceed `election_min_ms`. Default: 1150.
     pub election_max_ms: u64,
+    /// How long voters that have all just started after an unclean stop wait for the missing ones before they elect a
+    /// leader, in milliseconds. A missing one may have writes that a rolled-back disk has lost. Default: 60000.
+    pub cold_start_wait_ms: u64,
     /// Number of applied entries at which a replica's log is purged. A lower value saves disk space, but a
     /// replica that lags behind the purged log needs a full state transfer. Default: 50000.
     pub log_entries: u64,
@@ -150,6 +153,7 @@ impl Default for RaftConfig {
             heartbeat_ms: 300,
             election_min_ms: 900,
             election_max_ms: 1150,
+            cold_start_wait_ms: 60_000,
             log_entries: types::limits::LOG_ENTRIES_BEFORE_PURGE,
             log_bytes: types::limits::LOG_BYTES_BEFORE_PURGE,
             log_entries_kept: types::limits::LOG_ENTRIES_KEPT,

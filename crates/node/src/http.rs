@@ -28,6 +28,8 @@ pub enum StartupPhase {
     Stores,
     /// The node is waiting for a cluster to admit it and assign its id.
     Joining,
+    /// The log is damaged, and the node is waiting for a quorum that can replace its replicas.
+    Damaged,
     /// The local replicas are being opened.
     Replicas {
         /// Number of replicas that have been opened or have failed to open.
@@ -42,6 +44,10 @@ impl fmt::Display for StartupPhase {
         match self {
             StartupPhase::Stores => write!(f, "opening the stores"),
             StartupPhase::Joining => write!(f, "waiting to join the cluster"),
+            StartupPhase::Damaged => write!(
+                f,
+                "the log is damaged; waiting for the other controllers to replace it"
+            ),
             StartupPhase::Replicas { done, total: all } => write!(f, "{done} of {all} replicas are open"),
         }
     }
@@ -173,6 +179,7 @@ pub fn not_ready_reasons(core: &Core) -> Vec<String> {
         reasons.push("stopping".to_owned());
     }
     reasons.extend(core.refusal());
+    reasons.extend(crate::standing::vote_wait(core));
     let map = core.map();
     if map.cluster.is_none() {
         reasons.push("the cluster map has not been received yet".to_owned());

@@ -9,6 +9,7 @@
 //! DATA/identity   cluster id, node id and incarnation; written once, by init, join or restore
 //! DATA/joining    the incarnation of a pending join, so that a retry gets the same node id
 //! DATA/boots      number of process starts; incremented and synced before any Raft message is sent
+//! DATA/stopped    the boot and the log's sequence number at the last clean stop
 //! DATA/first      pending work of the first start: bootstrap the cluster, or open the assigned meta replica
 //! DATA/peers      last known peer addresses, for a start at which the map is unreadable
 //! DATA/log-made   exists once the Raft log has been created
@@ -22,8 +23,9 @@
 //!
 //! - An identity never changes, and is never created in a directory that already holds a node's state.
 //! - `first` is written before `identity`, so a crash cannot leave an identity without its pending work.
-//! - A node whose log has disappeared does not start.
+//! - A node whose log has disappeared, or is shorter than at its last clean stop, never opens its replicas again.
 
+mod clean_stop;
 mod file;
 mod restoring;
 mod stopped;
@@ -39,6 +41,7 @@ use storage::Disk;
 use storage::rocks::{DirDisk, Options};
 use types::{ClusterId, Incarnation, NodeId, ReplicaId};
 
+pub(crate) use clean_stop::CleanStop;
 use file::Record;
 pub use stopped::StoppedNode;
 
@@ -95,8 +98,7 @@ pub enum IdentityError {
     },
     /// The Raft log was created earlier and is now missing.
     #[error(
-        "the Raft log in {} is missing, so this node has lost its votes; start it with an empty data \
-         directory, --join and --replaces, and then remove the old node from the cluster",
+        "the Raft log in {} is missing",
         .0.display()
     )]
     LogMissing(PathBuf),

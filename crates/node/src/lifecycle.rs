@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use machine::Machine;
-use storage::{CallbackDispatcher, LogOwner, OpenError, Stores};
+use storage::Stores;
 use telemetry::{NodeInfo, Tracer};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,7 +36,9 @@ use crate::ports::{Listeners, Ports};
 use crate::registry::{FeatureParts, Registry};
 use crate::start_error::StartError;
 use crate::tls::{NodeTls, Port};
-use crate::{bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas, upgrade};
+use crate::{
+    bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas, standing, stores, upgrade,
+};
 
 /// Registers a node's features.
 pub type Features<'a> = Box<dyn FnOnce(&mut Registry<'_>) + Send + 'a>;
@@ -77,6 +79,7 @@ pub struct Node {
     tasks: TaskTracker,
     stop: CancellationToken,
     data: Arc<DataDir>,
+    boots: u64,
 }
 
 impl Node {
@@ -111,9 +114,10 @@ impl Node {
         let identity = bootstrap::load_or_join(&config, &host.env, &data, addresses.clone(), &start).await?;
         start.set_phase(StartupPhase::Stores);
         let boots = data.increment_boots()?;
-        data.check_log()?;
-        let stores = open_stores(&host, &identity).await?;
+        let member = bootstrap::member_request(&identity, &config.node.name, &addresses);
+        let stores = stores::open_or_replace(&host, &data, &identity, &member, &start).await?;
         data.mark_log_created()?;
+        let cold_start = standing::cold_start(&config, &data, &*stores.log, boots)?;
         let core = make_core(&config, &host, machine, &tls, &identity, &stores)?;
         let mut parts = register(features, &core, &config, &host, &start, &stop);
         let rate = config.limits.transfer_bytes_per_second;
@@ -130,6 +134,7 @@ impl Node {
             machine,
             &identity,
             boots,
+            cold_start,
             &listeners.peer.local_address(),
         );
         let log = stores.log.clone();
@@ -156,7 +161,7 @@ impl Node {
             addresses,
             meta,
         };
-        spawn_kernel_tasks(&core, &config, &data, local, &tasks, &stop);
+        spawn_kernel_tasks(&core, &config, &host, &data, local, &tasks, &stop);
         for task in parts.tasks.drain(..) {
             tasks.spawn(upgrade::run_when_served(core.clone(), stop.clone(), task));
         }
@@ -178,6 +183,7 @@ impl Node {
             tasks,
             stop,
             data,
+            boots,
         })
     }
 
@@ -211,11 +217,11 @@ impl Node {
         self.stop.cancel();
         self.tasks.close();
         let _ = tokio::time::timeout(limit, self.tasks.wait()).await;
-        if tokio::time::timeout(limit, self.core.raft().shutdown())
-            .await
-            .is_err()
-        {
-            tracing::warn!("timed out waiting for Raft groups to stop");
+        let is_confirmed = standing::is_confirmed(&self.core);
+        match tokio::time::timeout(limit, self.core.raft().shutdown()).await {
+            Ok(()) if is_confirmed => standing::record_clean_stop(&self.core, &self.data, self.boots),
+            Ok(()) => {}
+            Err(_) => tracing::warn!("timed out waiting for Raft groups to stop"),
         }
         drop(self.ports);
         drop(self.data);
@@ -267,6 +273,7 @@ fn register(
 fn spawn_kernel_tasks(
     core: &Arc<Core>,
     config: &Config,
+    host: &Host,
     data: &Arc<DataDir>,
     local: bootstrap::LocalNode,
     tasks: &TaskTracker,
@@ -280,6 +287,14 @@ fn spawn_kernel_tasks(
     tasks.spawn(stop.clone().run_until_cancelled_owned(peers));
     tasks.spawn(stop.clone().run_until_cancelled_owned(replicas));
     tasks.spawn(stop.clone().run_until_cancelled_owned(upgrade::run(core.clone())));
+    tasks.spawn(
+        stop.clone()
+            .run_until_cancelled_owned(standing::run(core.clone())),
+    );
+    if host.disk.has_stores_set_aside() {
+        let removal = stores::remove_when_replaced(core.clone(), host.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(removal));
+    }
     let fork_guard = fork_guard::run(core.clone(), data.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(fork_guard));
     let locate = locate::run(core.clone(), config.cluster.join.clone());
@@ -315,46 +330,6 @@ async fn exit_on_identity_rejection(
         tracing::error!(%error, "failed to reset the boot counter");
     }
     core.fatal(&text);
-}
-
-/// Returns a dispatcher that runs the log's completion callbacks on a tokio task. Each callback wakes a task,
-/// and doing that from the log writer's thread would cost one cross-thread wake-up per callback instead of
-/// one per batch. The log's own queue limit bounds the channel.
-fn runtime_dispatcher() -> CallbackDispatcher {
-    let (sender, mut finished) = tokio::sync::mpsc::unbounded_channel::<Vec<_>>();
-    tokio::spawn(async move {
-        while let Some(batch) = finished.recv().await {
-            run_callbacks(batch);
-        }
-    });
-    Arc::new(move |batch| {
-        // The task is dropped with the runtime, which can happen before the log is closed.
-        if let Err(unsent) = sender.send(batch) {
-            run_callbacks(unsent.0);
-        }
-    })
-}
-
-fn run_callbacks(batch: Vec<(storage::WriteCallback, std::io::Result<()>)>) {
-    for (done, result) in batch {
-        done(result);
-    }
-}
-
-/// Opens a node's Raft log and state stores.
-pub async fn open_stores(host: &Host, identity: &Identity) -> Result<Stores, StartError> {
-    let owner = LogOwner {
-        cluster: identity.cluster,
-        node: identity.node,
-    };
-    let disk = host.disk.clone();
-    let fatal = host.fatal.clone();
-    let finish = runtime_dispatcher();
-    let opening = host.env.blocking.run(move || disk.open(owner, finish, fatal));
-    Ok(opening.await.map_err(|source| OpenError {
-        what: "the stores",
-        source,
-    })??)
 }
 
 fn make_core(
@@ -405,6 +380,7 @@ fn raft_config(
     machine: Machine,
     identity: &Identity,
     boots: u64,
+    cold_start: raft::ColdStart,
     peer_address: &str,
 ) -> raft::NodeConfig {
     raft::NodeConfig {
@@ -413,6 +389,7 @@ fn raft_config(
         incarnation: identity.incarnation,
         boot: BootId(host.env.rng.nonzero()),
         boots,
+        cold_start,
         peer_address: config
             .advertise
             .peer

@@ -66,6 +66,12 @@ impl raft::ApplyListener for RaftListener {
             .for_each(|hooks| hooks.leadership_changed(partition, is_local));
     }
 
+    fn forked(&self, partition: PartitionId) {
+        if let Some(core) = self.core.upgrade() {
+            tokio::spawn(crate::standing::on_fork(core, partition));
+        }
+    }
+
     fn fatal(&self, partition: PartitionId, text: &str) {
         (self.fatal)(&format!("partition {partition}: {text}"));
     }

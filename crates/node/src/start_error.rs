@@ -37,6 +37,12 @@ pub enum StartError {
     /// The stores cannot be opened.
     #[error(transparent)]
     Storage(#[from] OpenError),
+    /// The log is damaged, and no other node has a copy.
+    #[error(
+        "{0}. This is the cluster's only controller, so no other can replace its data. Keep its data directory, and use \
+         `holdfast restore`, or `holdfast recover` to keep the writes before the damage"
+    )]
+    OnlyLogDamaged(String),
     /// Raft cannot be started.
     #[error("cannot start Raft: {0}")]
     Raft(#[from] raft::RaftError),

@@ -18,18 +18,38 @@ use types::injected_bug::{self, InjectedBug};
 use crate::error::ReadError;
 use crate::read::{self, ReadPoint};
 use crate::replica::Group;
-use crate::types::{AppendRequest, LogId, Vote};
+use crate::types::{AppendRequest, LeaderId, LogId, Vote};
 
 /// The highest index hinted so far. It ensures that all waiters for one batch cause a single append.
 #[derive(Default)]
 pub(crate) struct CommitHints(AtomicU64);
 
-/// Waits until the entry at `point`, which its leader has reported as committed, is applied locally.
+/// Waits until the entry at `point`, which its leader has reported as committed, is applied locally. Fails if the
+/// local entry at that index may be another one, as on a replica that has [forked](crate::fork) and does not know yet.
 pub(crate) async fn wait_applied(
     group: &Group,
     point: ReadPoint,
     deadline: Duration,
 ) -> Result<(), ReadError> {
+    wait_index(group, point, deadline).await?;
+    let leader = LeaderId {
+        term: point.term,
+        node_id: point.leader.0,
+    };
+    let is_same = leader.node_id == 0
+        || group.progress.last_is_from(leader)
+        || group
+            .log
+            .id_at(point.index)
+            .is_some_and(|id| id.leader_id == leader);
+    if is_same {
+        Ok(())
+    } else {
+        Err(ReadError::NotLeader { leader: None })
+    }
+}
+
+async fn wait_index(group: &Group, point: ReadPoint, deadline: Duration) -> Result<(), ReadError> {
     if group.progress.applied_index() >= point.index {
         return Ok(());
     }

@@ -7,6 +7,7 @@ use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use types::limits::{LOG_BYTES_BEFORE_PURGE, LOG_ENTRIES_BEFORE_PURGE, LOG_ENTRIES_KEPT};
 use types::{BootId, ClusterId, Incarnation, NodeId, PartitionId};
 
+use crate::cold_start::ColdStart;
 use crate::error::RaftError;
 
 /// Heartbeat interval and election timeouts. Shorter values detect an unreachable leader sooner, but cost
@@ -84,6 +85,8 @@ pub struct NodeConfig {
     pub boot: BootId,
     /// The number of times the data directory has been opened.
     pub boots: u64,
+    /// Whether the disk may lack what the previous process has acknowledged.
+    pub cold_start: ColdStart,
     /// The address at which peers reach this node.
     pub peer_address: String,
     /// The state machine that applies the entries of every group.
@@ -130,7 +133,7 @@ pub(crate) fn group_config(partition: PartitionId, timing: Timing) -> Result<Arc
         enable_pre_vote: Some(true),
         // `ticks` triggers the heartbeats of all groups together.
         enable_tick: false,
-        // A follower whose disk was rolled back endangers what it has acknowledged until it has caught up again.
+        // A follower whose disk was rolled back gets its entries again. Meanwhile `cold_start` withholds its vote.
         allow_log_reversion: Some(true),
         enable_leader_restore: Some(false),
         ..Default::default()

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{Mutex, RwLock};
 use proto::peer::{SharedHeartbeat, VoteQuery, VoteReport};
 use storage::PartitionStore;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 use types::{PartitionId, ReplicaId};
 
 use crate::confirm;
 use crate::network::Registry;
+use crate::network::last_logs::{LastLogId, LogEnd};
 use crate::quiescence;
 use crate::replica::Replica;
 use crate::types::{LogId, Raft, VoteResponse};
@@ -26,6 +28,7 @@ pub(crate) struct Groups {
     removing: Mutex<BTreeSet<(PartitionId, ReplicaId)>>,
     /// Per-partition locks, held while a replica is opened or removed.
     partition_locks: Mutex<BTreeMap<PartitionId, Arc<tokio::sync::Mutex<()>>>>,
+    opened: Arc<Notify>,
 }
 
 impl Groups {
@@ -41,6 +44,18 @@ impl Groups {
     pub(crate) fn insert(&self, replica: Replica) {
         let before = self.open.write().insert(replica.partition(), replica);
         assert!(before.is_none(), "the partition already has an open replica");
+        self.opened.notify_one();
+    }
+
+    /// Notified when a replica has been opened.
+    pub(crate) fn opened(&self) -> Arc<Notify> {
+        self.opened.clone()
+    }
+
+    /// Exactly this replica, if it is open and takes part in its group.
+    fn member(&self, partition: PartitionId, replica: ReplicaId) -> Option<Replica> {
+        self.get(partition)
+            .filter(|open| open.replica_id() == replica && open.fork().is_none())
     }
 
     /// Unregisters the partition's open replica if it has the given id.
@@ -87,20 +102,42 @@ impl Groups {
 
 impl Registry for Groups {
     fn raft(&self, partition: PartitionId, replica: ReplicaId) -> Option<(Raft, Arc<dyn PartitionStore>)> {
-        let open = self.get(partition).filter(|open| open.replica_id() == replica)?;
+        let open = self.member(partition, replica)?;
         Some((open.group().raft.clone(), open.store()))
     }
 
     fn record_leader_contact(&self, partition: PartitionId, replica: ReplicaId, received_at: Instant) {
-        if let Some(open) = self.get(partition).filter(|open| open.replica_id() == replica) {
+        if let Some(open) = self.member(partition, replica) {
             open.group().clock.record_leader_contact();
             open.group().contact.record(received_at);
         }
     }
 
     fn committed(&self, partition: PartitionId, replica: ReplicaId) -> Option<LogId> {
-        let open = self.get(partition).filter(|open| open.replica_id() == replica)?;
-        open.group().log.committed()
+        let open = self.member(partition, replica)?;
+        let group = open.group();
+        group
+            .log
+            .committed()
+            .or_else(|| group.metrics.borrow_watched().local_committed)
+    }
+
+    fn log_end(&self, partition: PartitionId, replica: ReplicaId) -> Option<LogEnd> {
+        let open = self.member(partition, replica)?;
+        // A stopped core cannot take part in an election.
+        let is_running = open.group().metrics.borrow_watched().running_state.is_ok();
+        is_running.then(|| open.group().log_end())
+    }
+
+    fn record_fork(&self, partition: PartitionId, replica: ReplicaId, description: String) {
+        if let Some(open) = self.member(partition, replica) {
+            open.group().errors.record_fork(description);
+        }
+    }
+
+    fn may_support(&self, partition: PartitionId, replica: ReplicaId, candidate: LastLogId) -> bool {
+        self.member(partition, replica)
+            .is_some_and(|open| open.group().vote_guard.allows(candidate))
     }
 
     fn report_vote(&self, query: &VoteQuery) -> VoteReport {
@@ -120,13 +157,13 @@ impl Registry for Groups {
     }
 
     fn vote_rejection(&self, partition: PartitionId, replica: ReplicaId) -> Option<VoteResponse> {
-        let open = self.get(partition).filter(|open| open.replica_id() == replica)?;
+        let open = self.member(partition, replica)?;
         quiescence::vote_rejection(open.group())
     }
 
     fn groups(&self) -> Vec<(PartitionId, ReplicaId, Raft)> {
         let open = self.open.read();
-        let open = open.values();
+        let open = open.values().filter(|open| open.group().may_campaign());
         open.map(|open| (open.partition(), open.replica_id(), open.group().raft.clone()))
             .collect()
     }

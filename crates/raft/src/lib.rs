@@ -13,12 +13,14 @@
 
 mod bootstrap;
 mod clock;
+mod cold_start;
 mod commit_hint;
 mod config;
 mod confirm;
 pub mod convert;
 mod disk_latency;
 mod error;
+mod fork;
 mod groups;
 mod listener;
 mod log_store;
@@ -41,6 +43,7 @@ mod ticks;
 pub mod types;
 
 pub use bootstrap::GroupBootstrap;
+pub use cold_start::{ColdStart, VoteWait};
 pub use config::{NodeConfig, Retention, Timing};
 pub use disk_latency::DiskLatencyMonitor;
 pub use error::{MembershipError, ProposeError, RaftError, ReadError, RequestError};

@@ -104,6 +104,8 @@ pub trait ApplyListener: Send + Sync {
     /// The leader or the term changed, as seen by the local replica. `is_leader` is true if that replica
     /// leads.
     fn leadership_changed(&self, partition: PartitionId, leader: Option<NodeId>, term: u64, is_leader: bool);
+    /// The replica has committed an entry that its leader lacks; see [`crate::Replica::fork`].
+    fn forked(&self, _partition: PartitionId) {}
     /// The replica cannot continue safely, for example after a failed write or on an entry from a newer
     /// version. The process must exit.
     fn fatal(&self, partition: PartitionId, text: &str) {

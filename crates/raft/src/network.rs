@@ -45,6 +45,7 @@ pub use dispatch::Dispatcher;
 pub use election_reasons::ElectionReasons;
 pub use factory::ClientFactory;
 pub(crate) use followers::Followers;
+use last_logs::{LastLogId, LogEnd};
 pub use outgoing::OutgoingTransfers;
 pub use receive::{AvailableSpace, SnapshotReceiver};
 
@@ -111,7 +112,17 @@ pub trait Registry: Send + Sync + 'static {
     fn vote_rejection(&self, _partition: PartitionId, _replica: ReplicaId) -> Option<VoteResponse> {
         None
     }
-    /// All open groups.
+    /// The end of the replica's log, if it is running.
+    fn log_end(&self, _partition: PartitionId, _replica: ReplicaId) -> Option<LogEnd> {
+        None
+    }
+    /// Takes the replica out of service, because it has committed an entry that its leader lacks.
+    fn record_fork(&self, _partition: PartitionId, _replica: ReplicaId, _description: String) {}
+    /// Whether the replica may vote for a candidate whose log ends at `candidate`.
+    fn may_support(&self, _partition: PartitionId, _replica: ReplicaId, _candidate: LastLogId) -> bool {
+        true
+    }
+    /// The groups whose local replica may campaign.
     fn groups(&self) -> Vec<(PartitionId, ReplicaId, Raft)>;
 }
 

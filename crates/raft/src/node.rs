@@ -22,10 +22,12 @@ use storage::{LogStats, LogStore, PartitionStore, PartitionStores, Stores};
 use telemetry::Span;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use types::epoch::{CLUSTER_VERSION, CLUSTER_VERSION_OLDEST};
 use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::clock::PartitionClock;
+use crate::cold_start::VoteGuard;
 use crate::commit_hint::CommitHints;
 use crate::config::{NodeConfig, group_config};
 use crate::disk_latency::DiskLatencyMonitor;
@@ -79,6 +81,7 @@ pub struct Node {
     groups: Arc<Groups>,
     counters: Arc<Counters>,
     disk_monitor: Arc<DiskLatencyMonitor>,
+    started_at: Instant,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -154,6 +157,7 @@ impl Node {
             groups,
             counters,
             disk_monitor,
+            started_at: Instant::now(),
             tasks,
         }))
     }
@@ -247,7 +251,9 @@ impl Node {
         };
         let network = self.network.factory(partition, errors.clone());
         let followers = network.followers();
-        let config = group_config(partition, timing)?;
+        let vote_guard = VoteGuard::new(self.config.cold_start, self.started_at);
+        let mut config = group_config(partition, timing)?;
+        Arc::make_mut(&mut config).enable_elect = vote_guard.is_confirmed();
         let raft = Raft::new(replica.0, config, network, log.clone(), machine)
             .await
             .map_err(|error| not_started(error.to_string()))?;
@@ -278,6 +284,7 @@ impl Node {
             vote_rounds: self.network.vote_rounds.clone(),
             contact: LeaderContact::new(timing, &*self.env.rng),
             quiescence: Quiescence::default(),
+            vote_guard,
             peers: Arc::downgrade(&self.network.peers),
             counters: self.counters.clone(),
             timing,

@@ -2,6 +2,7 @@
 
 mod committed;
 mod leadership;
+mod standing;
 mod status;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use tokio::time::timeout;
 use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::clock::PartitionClock;
+use crate::cold_start::VoteGuard;
 use crate::commit_hint;
 use crate::config::Timing;
 use crate::confirm::{self, VoteRounds};
@@ -86,6 +88,7 @@ pub(crate) struct Group {
     pub(crate) vote_rounds: Arc<VoteRounds>,
     pub(crate) contact: LeaderContact,
     pub(crate) quiescence: Quiescence,
+    pub(crate) vote_guard: VoteGuard,
     /// Used to probe the target of a leadership transfer.
     pub(crate) peers: Weak<Peers>,
     pub(crate) counters: Arc<Counters>,

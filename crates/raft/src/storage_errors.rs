@@ -23,6 +23,7 @@ pub struct StorageErrorHandler {
     listener: Arc<dyn ApplyListener>,
     corruption: OnceLock<String>,
     quarantined: AtomicBool,
+    fork: OnceLock<String>,
 }
 
 impl StorageErrorHandler {
@@ -43,6 +44,7 @@ impl StorageErrorHandler {
             listener,
             corruption: OnceLock::new(),
             quarantined: AtomicBool::new(false),
+            fork: OnceLock::new(),
         })
     }
 
@@ -67,6 +69,18 @@ impl StorageErrorHandler {
     pub fn quarantine(&self, reason: String) {
         self.quarantined.store(true, Ordering::Relaxed);
         self.record_corruption(|| reason);
+    }
+
+    /// Takes the replica out of service without marking it for replacement; see [`crate::fork`].
+    pub(crate) fn record_fork(&self, description: String) {
+        self.quarantined.store(true, Ordering::Relaxed);
+        if self.fork.set(description).is_ok() {
+            self.listener.forked(self.partition);
+        }
+    }
+
+    pub(crate) fn fork(&self) -> Option<&str> {
+        self.fork.get().map(String::as_str)
     }
 
     /// Whether the replica has been quarantined.

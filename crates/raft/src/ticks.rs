@@ -86,15 +86,16 @@ impl LeaderContact {
 }
 
 /// Turns the group's election timer on or off. If it is off, returns when it must be turned on.
-fn update_election_timer(group: &Group, now: Instant) -> Option<Instant> {
+pub(crate) fn update_election_timer(group: &Group, now: Instant) -> Option<Instant> {
     let postponed_until = group
         .contact
         .postponed_until(group.log.vote())
         .filter(|at| now < *at);
     let config = group.raft.runtime_config();
     // Each call of `elect` wakes the group's core task.
-    if config.is_elect_enabled() != postponed_until.is_none() {
-        config.elect(postponed_until.is_none());
+    let is_on = postponed_until.is_none() && group.may_campaign();
+    if config.is_elect_enabled() != is_on {
+        config.elect(is_on);
     }
     postponed_until
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use types::{ClusterId, NodeId};
+use types::{ClusterId, NodeId, ReplicaId};
 
 use crate::{FatalHandler, LogStore, PartitionStores, WriteCallback};
 
@@ -44,6 +44,16 @@ pub struct OpenError {
     pub source: io::Error,
 }
 
+impl OpenError {
+    /// The name of the log in [`OpenError::what`].
+    pub const LOG: &str = "the log";
+
+    /// Whether the log is damaged as a whole, so that no replica can trust its entries or its vote.
+    pub fn is_corrupt_log(&self) -> bool {
+        self.what == OpenError::LOG && self.source.kind() == io::ErrorKind::InvalidData
+    }
+}
+
 /// The disk of one controller.
 ///
 /// Small files are addressed by name and replaced atomically. After a crash a file has either its old or its
@@ -64,6 +74,14 @@ pub trait Disk: Send + Sync + 'static {
     fn names(&self) -> io::Result<Vec<String>>;
     /// Durably removes the log and all partition stores, even incomplete ones. They must not be open.
     fn remove_stores(&self) -> io::Result<()>;
+    /// Lists the replicas that have a state, without reading the log. The stores must not be open.
+    fn stored_replicas(self: Arc<Self>) -> io::Result<Vec<ReplicaId>>;
+    /// Durably moves the partition stores and then the log out of the way. They must not be open.
+    fn set_stores_aside(&self) -> io::Result<()>;
+    /// Returns whether any stores were set aside.
+    fn has_stores_set_aside(&self) -> bool;
+    /// Removes all stores that were set aside.
+    fn remove_stores_set_aside(&self) -> io::Result<()>;
     /// Returns whether a log exists.
     fn has_log(&self) -> bool;
     /// Returns whether any store exists, even an incomplete one.

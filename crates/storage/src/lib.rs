@@ -110,6 +110,18 @@ pub trait LogStore: Send + Sync + 'static {
     fn reclaim(&self, _should_continue: &dyn Fn() -> bool) {}
     /// Returns the counters since startup.
     fn stats(&self) -> LogStats;
+    /// A number that grows with each synced write. If it is lower after a restart, the log has lost writes.
+    fn sequence(&self) -> u64 {
+        0
+    }
+    /// Whether a damaged last write was dropped, at this start or an earlier one. It may have been acknowledged.
+    fn has_lost_tail(&self) -> bool {
+        false
+    }
+    /// Ends [`LogStore::has_lost_tail`], once every replica has what its peers have.
+    fn forget_lost_tail(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The last applied log id and membership, committed atomically with the data. Opaque to the store.

@@ -10,7 +10,7 @@ use machine::record::slot_set::{SlotSet, all_slots};
 use machine::restore::{self, Occasion, Plan};
 use machine::{Change, MemView, View};
 use node::identity::{DataDir, Identity};
-use node::lifecycle::open_stores;
+use node::stores::open_stores;
 use node::{Host, StartError};
 use proto::peer;
 use raft::GroupBootstrap;

@@ -147,6 +147,7 @@ fn problems(
             report
                 .tls_problems
                 .iter()
+                .chain(&report.replica_problems)
                 .map(|text| format!("node {}: {text}", report.node)),
         );
         if report.disk_full {

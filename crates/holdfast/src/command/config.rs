@@ -221,6 +221,10 @@ const COMMENTS: &[(&str, &str)] = &[
     ),
     ("election_max_ms", "Maximum election timeout, in milliseconds."),
     (
+        "cold_start_wait_ms",
+        "How long a majority that starts after an unclean stop waits for the missing voters.",
+    ),
+    (
         "log_entries",
         "Number of applied entries after which a replica's log is truncated.",
     ),

@@ -278,7 +278,7 @@ impl Core {
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         match replica.wait_committed(response, remaining).await {
-            Ok(()) | Err(raft::ReadError::Stopped) => Ok(()),
+            Ok(()) | Err(raft::ReadError::Stopped | raft::ReadError::NotLeader { .. }) => Ok(()),
             Err(_) => Err(AttemptError::Final(ServerError::Timeout {
                 text: format!(
                     "committed at index {}, but the local replica has not applied it yet",

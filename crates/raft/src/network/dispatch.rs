@@ -22,6 +22,7 @@ use super::last_logs;
 use super::receive::{self, AvailableSpace, SnapshotReceiver};
 use super::{CONFIRM_DEAD_TIMEOUT, Registry};
 use crate::convert::{self, Malformed};
+use crate::fork;
 use crate::listener::RequestHandler;
 use crate::peer::{FrameHandler, Peers};
 use crate::types::{AppendResponse, Raft, TransferRequest, TypeConfig, VoteResponse, last_log_id};
@@ -94,6 +95,16 @@ impl Dispatcher {
         Ok(convert::encode(&peer::SharedHeartbeatReplies { accepted }))
     }
 
+    fn may_support(&self, at: (PartitionId, ReplicaId), body: &Bytes) -> bool {
+        // The vote's own handler reports a malformed request.
+        let Ok(request) = convert::decode::<peer::VoteRequest>("vote request", body.clone()) else {
+            return true;
+        };
+        let last = request.last_log_id.unwrap_or_default();
+        self.registry
+            .may_support(at.0, at.1, (last.term, last.replica, last.index))
+    }
+
     fn group(&self, kind: Kind, frame: Frame) -> Reply {
         let (raft, store) = match self.raft(&frame) {
             Ok(found) => found,
@@ -104,6 +115,10 @@ impl Dispatcher {
         let rejection = || self.registry.vote_rejection(at.0, at.1);
         match kind {
             Kind::Append | Kind::Heartbeat => append(raft, frame, at, self.registry.clone()).boxed(),
+            Kind::Vote | Kind::PreVote if !self.may_support(at, &frame.body) => {
+                let text = "the replica may have lost entries, and the candidate may lack them";
+                std::future::ready(Err(Status::unavailable(text))).boxed()
+            }
             Kind::Vote => vote(raft, frame.body, rejection(), self.peers.clone()).boxed(),
             Kind::PreVote => pre_vote(raft, frame.body, rejection()).boxed(),
             Kind::TransferLeader => transfer(raft, at, frame.body, self.election_reasons.clone()).boxed(),
@@ -137,9 +152,17 @@ async fn append(
     let received_at = Instant::now();
     let request: peer::AppendRequest = convert::decode("append request", frame.body)?;
     let request = convert::append_request_from_proto(request)?;
-    // A one-way append only announces the commit index, which a commit hint may have delivered already.
-    if frame.id == 0 && request.entries.is_empty() && request.leader_commit <= registry.committed(at.0, at.1)
+    let committed = registry.committed(at.0, at.1);
+    if committed.is_some_and(|committed| fork::contradiction(&request, committed).is_some())
+        && let Some(description) = fork::confirm(&raft, &request).await
     {
+        registry.record_fork(at.0, at.1, description);
+        return Err(Status::unavailable(
+            "the replica has committed entries that its leader lacks",
+        ));
+    }
+    // A one-way append only announces the commit index, which a commit hint may have delivered already.
+    if frame.id == 0 && request.entries.is_empty() && request.leader_commit <= committed {
         return Ok(Bytes::new());
     }
     if injected_bug::is_enabled(InjectedBug::FollowerAcksEarly) {

@@ -1,11 +1,11 @@
-//! Queries the last log ids of another node's replicas, before a quick election or a leadership transfer.
+//! Queries the last log ids of another node's replicas, before a quick election or a leadership transfer, and after
+//! a cold start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::async_runtime::watch::WatchReceiver;
 use proto::peer::{self, Kind, Lane, LastLog, LastLogs};
 use tonic::Status;
 use types::{NodeId, PartitionId, ReplicaId};
@@ -14,9 +14,24 @@ use super::Registry;
 use crate::RequestError;
 use crate::convert;
 use crate::peer::{Peers, frame};
+use crate::types::LogId;
 
 /// A last log id as (term, leader, index), which sorts in Raft's order. All zero for an empty log.
 pub(crate) type LastLogId = (u64, u64, u64);
+
+/// The end of a replica's log, and how far it can be trusted. See `LastLog` in `peer.proto`.
+#[derive(Debug, Clone, Copy)]
+pub struct LogEnd {
+    pub(crate) last: LastLogId,
+    pub(crate) is_cold: bool,
+    pub(crate) is_leader: bool,
+}
+
+pub(crate) fn comparable(id: Option<LogId>) -> LastLogId {
+    id.map_or((0, 0, 0), |id| {
+        (id.leader_id.term, id.leader_id.node_id, id.index)
+    })
+}
 
 /// Asks `node` for the last log id of each replica. Replicas that are not open there are omitted.
 pub(crate) async fn query(
@@ -25,10 +40,24 @@ pub(crate) async fn query(
     replicas: &[(PartitionId, ReplicaId)],
     limit: Duration,
 ) -> Result<BTreeMap<ReplicaId, LastLogId>, RequestError> {
+    let ends = query_ends(peers, node, replicas, limit).await?;
+    Ok(ends
+        .into_iter()
+        .map(|(replica, end)| (replica, end.last))
+        .collect())
+}
+
+/// Like [`query`], with what each replica says about itself.
+pub(crate) async fn query_ends(
+    peers: &Arc<Peers>,
+    node: NodeId,
+    replicas: &[(PartitionId, ReplicaId)],
+    limit: Duration,
+) -> Result<BTreeMap<ReplicaId, LogEnd>, RequestError> {
     let groups = replicas.iter().map(|(partition, replica)| LastLog {
         partition: partition.0,
         replica: replica.0,
-        last_log_id: None,
+        ..LastLog::default()
     });
     let request = convert::encode(&LastLogs {
         groups: groups.collect(),
@@ -46,9 +75,14 @@ pub(crate) async fn query(
     Ok(response.groups.into_iter().map(last).collect())
 }
 
-fn last(group: LastLog) -> (ReplicaId, LastLogId) {
+fn last(group: LastLog) -> (ReplicaId, LogEnd) {
     let last = group.last_log_id.unwrap_or_default();
-    (ReplicaId(group.replica), (last.term, last.replica, last.index))
+    let end = LogEnd {
+        last: (last.term, last.replica, last.index),
+        is_cold: group.is_cold,
+        is_leader: group.is_leader,
+    };
+    (ReplicaId(group.replica), end)
 }
 
 /// Responds with the last log id of each requested replica that is running on this node.
@@ -57,15 +91,13 @@ pub(super) fn handle_query(registry: &dyn Registry, body: Bytes) -> Result<Bytes
     logs.groups.retain_mut(|group| {
         let partition = PartitionId(group.partition);
         let replica = ReplicaId(group.replica);
-        let Some((raft, _)) = registry.raft(partition, replica) else {
+        let Some(end) = registry.log_end(partition, replica) else {
             return false;
         };
-        // A stopped core cannot take part in an election.
-        if raft.metrics().borrow_watched().running_state.is_err() {
-            return false;
-        }
-        let last = raft.data_metrics().borrow_watched().last_log;
-        group.last_log_id = last.map(|id| convert::log_id_to_proto(&id));
+        let (term, replica, index) = end.last;
+        group.last_log_id = Some(peer::LogId { term, replica, index });
+        group.is_cold = end.is_cold;
+        group.is_leader = end.is_leader;
         true
     });
     Ok(convert::encode(&logs))

@@ -297,9 +297,7 @@ fn query_last_logs(peers: &Arc<Peers>, orphans: &[LeaderlessGroup]) -> BTreeMap<
 fn campaigns_first(orphan: &LeaderlessGroup, remote_logs: &[Arc<BTreeMap<ReplicaId, LastLogId>>]) -> bool {
     // Read this only now: entries that were in flight when the leader died may have arrived since.
     let last_log = orphan.raft.data_metrics().borrow_watched().last_log;
-    let local = last_log.map_or((0, 0, 0), |id| {
-        (id.leader_id.term, id.leader_id.node_id, id.index)
-    });
+    let local = last_logs::comparable(last_log);
     let partition = orphan.partition;
     let own = orphan.replica;
     let reported = orphan.others.iter().filter_map(|(replica, _)| {

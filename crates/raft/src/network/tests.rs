@@ -120,6 +120,7 @@ impl Process {
             incarnation: Incarnation(n),
             boot: BootId(100 + n),
             boots: 1,
+            cold_start: crate::ColdStart::No,
             peer_address: address.clone(),
             timing,
             retention: Retention::default(),

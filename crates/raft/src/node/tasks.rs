@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use crate::config::NodeConfig;
 use crate::groups::Groups;
 use crate::network::Network;
-use crate::{purge, reclaim, step_down, ticks};
+use crate::{ColdStart, cold_start, purge, reclaim, step_down, ticks};
 
 /// Spawns the tasks. They end when the groups are dropped.
 pub(super) fn spawn(
@@ -35,7 +35,7 @@ pub(super) fn spawn(
         config.disk_reserve_bytes,
         env.blocking,
     );
-    vec![
+    let mut tasks = vec![
         tokio::spawn(purging),
         tokio::spawn(reclaiming),
         tokio::spawn(reclaim::maintain_stores(groups(), env.blocking)),
@@ -45,5 +45,10 @@ pub(super) fn spawn(
             Arc::downgrade(&network.peers),
             config.timing,
         )),
-    ]
+    ];
+    if config.cold_start != ColdStart::No {
+        let peers = Arc::downgrade(&network.peers);
+        tasks.push(tokio::spawn(cold_start::run(groups(), peers, config.timing)));
+    }
+    tasks
 }

@@ -223,6 +223,8 @@ pub struct RunningNode {
 
 /// Nodes numbered from 1. Their disks persist while they are down.
 pub struct Cluster {
+    /// What each node knows about its previous process when it starts.
+    pub cold_starts: BTreeMap<u64, raft::ColdStart>,
     setup: Setup,
     addresses: BTreeMap<u64, String>,
     pub disks: BTreeMap<u64, Arc<MemoryDisk>>,
@@ -293,6 +295,7 @@ impl Cluster {
             disks: BTreeMap::new(),
             up: BTreeMap::new(),
             boots: 0,
+            cold_starts: BTreeMap::new(),
         };
         let mut bound = Vec::new();
         for n in 1..=nodes {
@@ -331,6 +334,7 @@ impl Cluster {
             incarnation: Incarnation(1000 + n),
             boot: BootId(self.boots),
             boots: self.boots,
+            cold_start: self.cold_starts.get(&n).copied().unwrap_or_default(),
             peer_address: self.addresses[&n].clone(),
             timing: self.setup.timing,
             retention: self.setup.retention,

@@ -1,6 +1,7 @@
 //! Integration tests of the raft crate. They run on virtual time, unless they are about threads or RocksDB.
 #![allow(clippy::unwrap_used)]
 
+mod amnesia;
 mod batching;
 mod bootstrap;
 mod checkpoints;

@@ -6,10 +6,12 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use types::ReplicaId;
+
 use super::disk::MemoryDisk;
 use super::log::LogDisk;
 use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
-use crate::{FatalHandler, corrupt};
+use crate::{FatalHandler, invalid_input};
 
 /// File contents by name. As [`Disk`] requires, replacement is atomic and durable.
 #[derive(Default)]
@@ -85,6 +87,23 @@ impl Disk for MemoryDisk {
         })
     }
 
+    fn stored_replicas(self: Arc<Self>) -> io::Result<Vec<ReplicaId>> {
+        Ok(self.with_any_boot(|disk| disk.states.keys().map(|(_, replica)| *replica).collect()))
+    }
+
+    /// No operator can look at this disk, so nothing is kept.
+    fn set_stores_aside(&self) -> io::Result<()> {
+        self.remove_stores()
+    }
+
+    fn has_stores_set_aside(&self) -> bool {
+        false
+    }
+
+    fn remove_stores_set_aside(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     fn has_log(&self) -> bool {
         self.with_any_boot(|disk| disk.files.owner.is_some())
     }
@@ -103,8 +122,8 @@ impl Disk for MemoryDisk {
         let found = self.with_any_boot(|disk| *disk.files.owner.get_or_insert(owner));
         if found != owner {
             return Err(OpenError {
-                what: "the log",
-                source: corrupt(format!(
+                what: OpenError::LOG,
+                source: invalid_input(format!(
                     "it belongs to node {} of cluster {}",
                     found.node, found.cluster
                 )),

@@ -5,6 +5,7 @@
 //! DIR/NAME         small files, replaced by renaming
 //! DIR/log          the log's database
 //! DIR/partitions   the partitions' databases
+//! DIR/damaged/N    the log and the partitions that were set aside for the Nth time
 //! ```
 
 use std::any::Any;
@@ -18,6 +19,9 @@ use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
 use crate::lock::DirLock;
 use crate::{FatalHandler, partitions_path};
 use holdfast_file::WriteOptions;
+use types::ReplicaId;
+
+const DAMAGED: &str = "damaged";
 
 /// A data directory, which does not have to exist yet.
 pub struct DirDisk {
@@ -77,6 +81,33 @@ impl Disk for DirDisk {
         self.sync()
     }
 
+    fn stored_replicas(self: Arc<Self>) -> io::Result<Vec<ReplicaId>> {
+        let listed = Partitions::open(&partitions_path(&self.path), self.options.clone())?.list()?;
+        Ok(listed.into_iter().map(|(_, replica)| replica).collect())
+    }
+
+    fn set_stores_aside(&self) -> io::Result<()> {
+        let damaged = self.path.join(DAMAGED);
+        let aside = damaged.join((files::names(&damaged)?.len() + 1).to_string());
+        files::create_dir(&self.path, &aside)?;
+        for (store, name) in [(partitions_path(&self.path), "partitions"), (self.log(), "log")] {
+            if store.exists() {
+                std::fs::rename(store, aside.join(name))?;
+                files::sync_dir(&aside)?;
+                self.sync()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_stores_set_aside(&self) -> bool {
+        self.path.join(DAMAGED).exists()
+    }
+
+    fn remove_stores_set_aside(&self) -> io::Result<()> {
+        files::remove_dir(&self.path.join(DAMAGED))
+    }
+
     fn has_log(&self) -> bool {
         self.log().join("CURRENT").exists()
     }
@@ -97,7 +128,7 @@ impl Disk for DirDisk {
             ..self.options.clone()
         };
         let failed = |what| move |source| OpenError { what, source };
-        let log = Log::open(&self.log(), options.clone(), fatal).map_err(failed("the log"))?;
+        let log = Log::open(&self.log(), options.clone(), fatal).map_err(failed(OpenError::LOG))?;
         let partitions = Partitions::open(&partitions_path(&self.path), options)
             .map_err(failed("the partitions' state"))?;
         Ok(Stores { log, partitions })

@@ -14,7 +14,7 @@ use super::codec::{self, DecodeError};
 use super::mirror::LogMirror;
 use super::options::rocks_error;
 use crate::LogOwner;
-use crate::corrupt;
+use crate::{corrupt, invalid_input};
 
 /// Records the owner in a new log, or rejects an existing log that has a different owner.
 pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<LogOwner>) -> io::Result<()> {
@@ -57,11 +57,11 @@ pub(super) fn check_owner(db: &DB, dir: &Path, owner: Option<LogOwner>) -> io::R
         node: NodeId(node),
     };
     match owner {
-        Some(owner) if owner.cluster != found.cluster => Err(corrupt(format!(
+        Some(owner) if owner.cluster != found.cluster => Err(invalid_input(format!(
             "log {dir_name} belongs to another cluster ({}); this node is in cluster {}",
             found.cluster, owner.cluster
         ))),
-        Some(owner) if owner.node != found.node => Err(corrupt(format!(
+        Some(owner) if owner.node != found.node => Err(invalid_input(format!(
             "log {dir_name} belongs to node {}, but this is node {}: refusing to open a copied log",
             found.node, owner.node
         ))),

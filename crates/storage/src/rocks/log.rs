@@ -15,11 +15,15 @@ use types::{ReplicaId, limits};
 use super::counters::Counters;
 use super::mirror::LogMirror;
 use super::options::{Options, environment, rocks_error};
+use super::tail::{self, Condition};
 use super::writer::{self, LogOp, QueuedOp, WriteQueue};
-use super::{codec, load, tail};
+use super::{codec, files, load};
 use crate::{
     FatalHandler, LogRecord, LogState, LogStats, LogStore, WriteCallback, corrupt, invalid_input, lock,
 };
+
+/// The file that exists while [`LogStore::has_lost_tail`].
+const LOST_TAIL: &str = "LOST-TAIL";
 
 /// The production [`LogStore`]. Dropping it writes all queued operations and closes the database.
 pub struct Log {
@@ -38,8 +42,8 @@ pub(super) struct LogShared {
 }
 
 impl Log {
-    /// Opens or creates the log in `dir`. Fails with `InvalidData` if it is corrupt or has another owner,
-    /// `Unsupported` if it has another format version, and `ResourceBusy` if another process has it open.
+    /// Opens or creates the log in `dir`. Fails with `InvalidData` if it is corrupt, `InvalidInput` if it has another
+    /// owner, `Unsupported` if it has another format version, and `ResourceBusy` if another process has it open.
     pub fn open(dir: &Path, options: Options, fatal: FatalHandler) -> io::Result<Arc<dyn LogStore>> {
         Ok(Arc::new(Log::start(dir, options, fatal)?))
     }
@@ -107,26 +111,26 @@ impl Log {
     }
 }
 
-/// Opens the database. Drops a final write torn by a power failure, since it was never acknowledged.
+/// Opens the database. Drops a last write that may have been torn, after recording that.
 fn open_db(settings: &mut rocksdb::Options, dir: &Path) -> io::Result<DB> {
-    let failed = |error: &rocksdb::Error| rocks_error(dir, "cannot open the log", error);
-    let cause = match DB::open(settings, dir) {
-        Ok(db) => return Ok(db),
-        Err(error) => error,
-    };
-    let torn = match cause.kind() {
-        rocksdb::ErrorKind::Corruption => tail::find(dir)?,
-        _ => None,
-    };
-    let Some(torn) = torn else {
-        return Err(failed(&cause));
-    };
-    tracing::warn!(
-        file = %torn.file.display(), offset = torn.offset, bytes = torn.size_bytes, error = %cause,
-        "dropping the last log write, which was torn before it was synced",
-    );
-    settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    DB::open(settings, dir).map_err(|error| failed(&error))
+    match tail::inspect(dir)? {
+        Condition::Intact => {}
+        Condition::Torn(damage) => {
+            tracing::warn!(
+                damage,
+                "dropping the last log write, which a crash or a power loss has probably torn"
+            );
+            files::write_sealed(&dir.join(LOST_TAIL), damage.as_bytes())?;
+            settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        }
+        Condition::Corrupt(damage) => {
+            return Err(corrupt(format!(
+                "cannot open the log {}: {damage}",
+                dir.display()
+            )));
+        }
+    }
+    DB::open(settings, dir).map_err(|error| rocks_error(dir, "cannot open the log", &error))
 }
 
 /// Starts the only thread that writes the log. It blocks on syncs and never waits for an async task.
@@ -149,6 +153,18 @@ impl Drop for Log {
 }
 
 impl LogStore for Log {
+    fn sequence(&self) -> u64 {
+        self.shared.db.latest_sequence_number()
+    }
+
+    fn has_lost_tail(&self) -> bool {
+        self.shared.dir.join(LOST_TAIL).exists()
+    }
+
+    fn forget_lost_tail(&self) -> io::Result<()> {
+        std::fs::remove_file(self.shared.dir.join(LOST_TAIL))
+    }
+
     fn append(&self, replica: ReplicaId, records: Vec<LogRecord>, done: WriteCallback) {
         self.submit(replica, done, |mirror| {
             mirror.check_intact()?;

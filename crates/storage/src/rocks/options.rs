@@ -168,7 +168,7 @@ impl Options {
         db.set_arena_block_size(1 << 20);
         db.set_max_open_files(LOG_FILES as i32);
         db.set_compression_type(DBCompressionType::None);
-        db.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+        db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
         db.set_track_and_verify_wals_in_manifest(true);
         db.set_wal_bytes_per_sync(0);
         db.set_target_file_size_base(64 << 20);

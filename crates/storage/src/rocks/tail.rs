@@ -1,30 +1,21 @@
-//! Torn-write detection for the tail of RocksDB's write-ahead log.
+//! Checks the log's write-ahead files before RocksDB reads them.
 //!
-//! RocksDB tolerates a truncated last record but rejects one with a hole, which a power failure during the
-//! sync can leave. Such a write was never acknowledged and is safe to drop. This module decides whether a
-//! torn write is the only possible cause of the corruption. It must never classify corruption of synced data
-//! as a torn write (docs/design/storage.md).
+//! RocksDB takes a record with a wrong length for the end of the file, and drops what follows without a word. A wrong
+//! kind can make it loop for ever. This module therefore parses the files itself:
 //!
 //! ```text
 //! file     32 KiB blocks; a record is one write, split into one fragment per block that it touches
 //! fragment masked crc32c u32 | length u16 | kind u8 | payload    (never starts in a block's last 6 bytes)
 //! ```
 //!
-//! Each write is synced before the next starts, so only the last record of the newest file can be torn. Its
-//! pages reach the disk in any order, and a missing page reads as zeros. The tail is torn if all of these
-//! hold:
-//!
-//! 1. All older files are intact, and so is the newest file up to some record.
-//! 2. From there to the end of the file, the fragments are laid out as those of a single record.
-//! 3. Each fragment is intact, is truncated by the end of the file, or contains a zeroed page. At least one
-//!    contains a zeroed page.
-//! 4. If a zeroed page covers a fragment's header, no other record starts in that block.
-//! 5. If the header is present, no single-byte change makes the checksum match. The zeros might be real data,
-//!    and a bit flip next to them is corruption of a write that may have been acknowledged.
+//! Each write is synced before the next starts, so only the last record of the newest file can be torn. Damage is
+//! *corruption* if another record begins after it, or if flipping one bit repairs it. Any other damage *may* be a torn
+//! write, or else has hit the last acknowledged ones. Nothing on this disk can tell, so the log drops that tail and
+//! remembers that it did, and the replicas' peers decide (docs/design/storage.md).
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::files;
@@ -35,222 +26,164 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Unit of writeback.
-const PAGE: usize = 4096;
-/// A zeroed page that the record fills only partly (its first or last) counts as missing only if it holds
-/// this many of the record's bytes. A valid header is never all zeros, so a zeroed header is enough by
-/// itself.
-const MIN_ZERO_BYTES: usize = 512;
+/// The reflected polynomial of CRC-32C.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// Size of a file that holds only an empty batch: a record header, a sequence number and a count of zero.
 /// RocksDB writes one at the end of a recovery that dropped data.
-const EMPTY_LOG_BYTES: u64 = HEADER as u64 + 12;
+const EMPTY_LOG_BYTES: usize = HEADER + 12;
 
-/// Location of a torn write.
+/// The condition of a log's write-ahead files.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Torn {
-    /// The write-ahead log file that ends with the torn record.
-    pub(super) file: PathBuf,
-    /// Offset of the record in the file.
-    pub(super) offset: usize,
-    /// Bytes from `offset` to the end of the file.
-    pub(super) size_bytes: usize,
+pub(super) enum Condition {
+    /// The newest file is intact. RocksDB checks the ends of the others, because only it knows which are obsolete.
+    Intact,
+    /// The newest file ends in a record that may have been torn.
+    Torn(String),
+    /// Synced writes are damaged.
+    Corrupt(String),
 }
 
-/// Finds a torn write in a log that is not open. Returns `None` if there is none, or if there is any other
-/// corruption.
-pub(super) fn find(dir: &Path) -> io::Result<Option<Torn>> {
-    let mut logs: Vec<(u64, PathBuf)> = files::names(dir)?
-        .iter()
-        .filter_map(|name| Some((name.strip_suffix(".log")?.parse().ok()?, dir.join(name))))
-        .collect();
-    logs.sort();
-    while let Some((_, newest)) = logs.pop() {
-        if fs::metadata(&newest)?.len() <= EMPTY_LOG_BYTES {
-            continue;
-        }
-        for (_, older) in &logs {
-            let bytes = fs::read(older)?;
-            if first_corrupt(&bytes) < bytes.len() {
-                return Ok(None);
-            }
-        }
-        let bytes = fs::read(&newest)?;
-        return Ok(torn_at(&bytes).map(|offset| Torn {
-            file: newest,
-            offset,
-            size_bytes: bytes.len() - offset,
-        }));
+/// Checks a log that is not open.
+pub(super) fn inspect(dir: &Path) -> io::Result<Condition> {
+    let names = files::names(dir)?;
+    let logs = write_ahead_files(dir, &names);
+    // RocksDB writes its options only after it has created the first file.
+    if logs.is_empty() && names.iter().any(|name| name.starts_with("OPTIONS-")) {
+        return Ok(Condition::Corrupt("its write-ahead file is missing".into()));
     }
-    Ok(None)
+    let mut newest = None;
+    for path in logs.iter().rev() {
+        let bytes = fs::read(path)?;
+        let damage = find_damage(&bytes);
+        let place = |at| format!("{} is damaged at byte {at} of {}", path.display(), bytes.len());
+        match (damage, &newest) {
+            (Some(at), _) if !may_be_torn(&bytes, at) => return Ok(Condition::Corrupt(place(at))),
+            // Dropping the torn write would drop everything from here on too.
+            (Some(at), Some(Condition::Torn(_))) => return Ok(Condition::Corrupt(place(at))),
+            (Some(at), None) => newest = Some(Condition::Torn(place(at))),
+            (None, None) if bytes.len() > EMPTY_LOG_BYTES => newest = Some(Condition::Intact),
+            _ => {}
+        }
+    }
+    Ok(newest.unwrap_or(Condition::Intact))
+}
+
+/// Copies the write-ahead files to the directory `to`, up to their first damage.
+pub(super) fn copy_intact_part(dir: &Path, to: &Path) -> io::Result<()> {
+    for path in write_ahead_files(dir, &files::names(dir)?) {
+        let mut bytes = fs::read(&path)?;
+        let damage = find_damage(&bytes);
+        bytes.truncate(damage.unwrap_or(usize::MAX));
+        fs::write(to.join(path.file_name().unwrap_or_default()), bytes)?;
+        if damage.is_some() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Oldest first.
+fn write_ahead_files(dir: &Path, names: &[String]) -> Vec<PathBuf> {
+    let numbered = |name: &String| Some((name.strip_suffix(".log")?.parse().ok()?, dir.join(name)));
+    let sorted: BTreeMap<u64, PathBuf> = names.iter().filter_map(numbered).collect();
+    sorted.into_values().collect()
+}
+
+/// The header of a fragment.
+#[derive(Clone, Copy)]
+struct Header {
+    checksum: u32,
+    length: usize,
+    kind: u8,
+}
+
+impl Header {
+    fn parse([a, b, c, d, low, high, kind]: [u8; HEADER]) -> Header {
+        Header {
+            // RocksDB masks a checksum with a rotation and a constant.
+            checksum: u32::from_le_bytes([a, b, c, d])
+                .wrapping_sub(0xa282_ead8)
+                .rotate_left(15),
+            length: usize::from(u16::from_le_bytes([low, high])),
+            kind,
+        }
+    }
+
+    /// The stored checksum XOR the actual one, for a fragment at `at`. `None` if no fragment can have this header.
+    fn syndrome(self, bytes: &[u8], at: usize) -> Option<u32> {
+        let end = at + HEADER + self.length;
+        if !(FULL..=LAST).contains(&self.kind) || end > block_end(at) {
+            return None;
+        }
+        let payload = bytes.get(at + HEADER..end)?;
+        Some(self.checksum ^ crc32c::crc32c_append(crc32c::crc32c(&[self.kind]), payload))
+    }
 }
 
 fn block_end(at: usize) -> usize {
     (at / BLOCK + 1) * BLOCK
 }
 
-/// Parses the checksum, length and kind of the fragment at `at`.
-fn header(bytes: &[u8], at: usize) -> Option<(u32, usize, u8)> {
-    let [a, b, c, d, low, high, kind] = *bytes.get(at..)?.first_chunk::<HEADER>()?;
-    let length = usize::from(u16::from_le_bytes([low, high]));
-    Some((unmask(u32::from_le_bytes([a, b, c, d])), length, kind))
+fn header_bytes(bytes: &[u8], at: usize) -> Option<[u8; HEADER]> {
+    bytes.get(at..)?.first_chunk().copied()
 }
 
-/// Returns the kind and end offset of the fragment at `at`, if it is intact.
+/// Returns the kind and the end of the fragment at `at`, if it is intact.
 fn fragment(bytes: &[u8], at: usize) -> Option<(u8, usize)> {
-    let (checksum, length, kind) = header(bytes, at)?;
-    let end = at + HEADER + length;
-    let intact = end <= block_end(at) && crc(bytes.get(at + HEADER - 1..end)?) == checksum;
-    intact.then_some((kind, end))
+    let header = Header::parse(header_bytes(bytes, at)?);
+    (header.syndrome(bytes, at)? == 0).then_some((header.kind, at + HEADER + header.length))
 }
 
-/// Returns the offset of the first record that is not intact, or at least `bytes.len()` if all are intact.
-fn first_corrupt(bytes: &[u8]) -> usize {
+/// Returns the offset of the first fragment that is damaged, missing or out of place.
+fn find_damage(bytes: &[u8]) -> Option<usize> {
     let mut at = 0;
-    let mut record_start = None;
+    let mut is_in_record = false;
     loop {
         if block_end(at) - at < HEADER {
             at = block_end(at);
         }
-        let (end, open) = match (fragment(bytes, at), record_start) {
-            (Some((FULL, end)), None) => (end, None),
-            (Some((FIRST, end)), None) => (end, Some(at)),
-            (Some((MIDDLE, end)), Some(_)) => (end, record_start),
-            (Some((LAST, end)), Some(_)) => (end, None),
-            (Some(_) | None, _) => return record_start.unwrap_or(at),
-        };
-        at = end;
-        record_start = open;
-    }
-}
-
-/// Condition of one fragment of a torn record.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FragmentState {
-    Intact,
-    /// The file ends inside the fragment.
-    Truncated,
-    /// One of the fragment's pages is missing.
-    Torn,
-}
-
-/// Returns the offset of the last record if it is torn and nothing else is corrupt.
-fn torn_at(bytes: &[u8]) -> Option<usize> {
-    let start = first_corrupt(bytes);
-    let mut at = start;
-    let mut torn = false;
-    while at < bytes.len() {
-        torn |= classify_fragment(bytes, start, at)? == FragmentState::Torn;
-        at = block_end(at);
-    }
-    torn.then_some(start)
-}
-
-/// Classifies the fragment at `at` of the last record, which begins at `start`. Returns `None` if a torn
-/// write cannot explain its condition.
-fn classify_fragment(bytes: &[u8], start: usize, at: usize) -> Option<FragmentState> {
-    let end = block_end(at).min(bytes.len());
-    let missing = |to: usize, min_len: usize| has_missing_page(bytes, start, at..to, min_len);
-    if missing(end.min(at + HEADER), HEADER) {
-        let hidden = (at + 1..end).any(|at| begins_record(bytes, at));
-        return (!hidden).then_some(FragmentState::Torn);
-    }
-    let Some((checksum, length, kind)) = header(&bytes[..end], at) else {
-        return Some(FragmentState::Truncated);
-    };
-    let stop = at + HEADER + length;
-    let capacity = block_end(at) - at - HEADER;
-    let begins = at == start;
-    let continues = kind == if begins { FIRST } else { MIDDLE } && length == capacity;
-    let closes = kind == if begins { FULL } else { LAST } && length <= capacity && stop >= bytes.len();
-    if !continues && !closes {
-        return None;
-    }
-    if stop > bytes.len() {
-        return Some(FragmentState::Truncated);
-    }
-    let checked = &bytes[at + HEADER - 1..stop];
-    let computed = crc(checked);
-    if computed == checksum {
-        return Some(FragmentState::Intact);
-    }
-    let torn = missing(end, MIN_ZERO_BYTES) && !one_byte_fixes(computed, checksum, checked.len());
-    torn.then_some(FragmentState::Torn)
-}
-
-/// Returns whether `range` touches a page whose part of the record at `start` is all zeros and at least
-/// `min_len` bytes long.
-fn has_missing_page(bytes: &[u8], start: usize, range: Range<usize>, min_len: usize) -> bool {
-    (range.start / PAGE..range.end.div_ceil(PAGE)).any(|page| {
-        let part = &bytes[start.max(page * PAGE)..bytes.len().min((page + 1) * PAGE)];
-        part.len() >= min_len && part.iter().all(|byte| *byte == 0)
-    })
-}
-
-fn begins_record(bytes: &[u8], at: usize) -> bool {
-    // Check the kind first: it rules out most offsets without computing a checksum.
-    matches!(bytes.get(at + HEADER - 1), Some(&(FULL | FIRST))) && fragment(bytes, at).is_some()
-}
-
-const CRC: [u32; 256] = {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        let mut crc = byte as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = (crc >> 1) ^ (0x82f6_3b78 * (crc & 1));
-            bit += 1;
+        if at >= bytes.len() {
+            return is_in_record.then_some(at);
         }
-        table[byte] = crc;
-        byte += 1;
+        match (fragment(bytes, at), is_in_record) {
+            (Some((kind @ (FULL | FIRST), end)), false) | (Some((kind @ (MIDDLE | LAST), end)), true) => {
+                is_in_record = matches!(kind, FIRST | MIDDLE);
+                at = end;
+            }
+            _ => return Some(at),
+        }
     }
-    table
-};
+}
 
-/// Maps the top byte of each [`CRC`] entry back to its index. The top bytes are unique.
-const CRC_BY_TOP_BYTE: [u8; 256] = {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        table[(CRC[byte] >> 24) as usize] = byte as u8;
-        byte += 1;
+fn may_be_torn(bytes: &[u8], damage: usize) -> bool {
+    !has_record_from(bytes, damage) && !is_one_bit_off(bytes, damage)
+}
+
+fn has_record_from(bytes: &[u8], mut at: usize) -> bool {
+    while at < bytes.len() {
+        match fragment(bytes, at) {
+            Some((FULL | FIRST, _)) => return true,
+            Some((_, end)) => at = end,
+            None => at += 1,
+        }
     }
-    table
-};
-
-/// CRC-32C.
-fn crc(bytes: &[u8]) -> u32 {
-    let step = |crc: u32, byte: &u8| (crc >> 8) ^ CRC[usize::from(crc as u8 ^ byte)];
-    !bytes.iter().fold(u32::MAX, step)
+    false
 }
 
-/// Undoes RocksDB's checksum masking, which is a rotation plus a constant.
-fn unmask(checksum: u32) -> u32 {
-    checksum.wrapping_sub(0xa282_ead8).rotate_left(15)
+/// Whether flipping one bit makes the fragment at `at` intact. For a torn one, that chance is below 1 in 16,000.
+fn is_one_bit_off(bytes: &[u8], at: usize) -> bool {
+    let Some(stored) = header_bytes(bytes, at) else {
+        return false;
+    };
+    let repairs_header = |bit: usize| {
+        let mut flipped = stored;
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        Header::parse(flipped).syndrome(bytes, at) == Some(0)
+    };
+    // A CRC is linear, so the syndrome of one wrong bit depends only on its distance from the end.
+    let shift = |crc: &u32| Some((crc >> 1) ^ (POLYNOMIAL * (crc & 1)));
+    let header = Header::parse(stored);
+    let mut one_bit_syndromes = std::iter::successors(Some(POLYNOMIAL), shift).take(8 * header.length);
+    let syndrome = header.syndrome(bytes, at);
+    (0..8 * HEADER).any(repairs_header) || one_bit_syndromes.any(|of_bit| Some(of_bit) == syndrome)
 }
-
-fn mask(crc: u32) -> u32 {
-    crc.rotate_right(15).wrapping_add(0xa282_ead8)
-}
-
-/// Returns whether changing one byte, in the `length` checked bytes or in the stored checksum, would make the
-/// checksums match.
-fn one_byte_fixes(computed: u32, checksum: u32, length: usize) -> bool {
-    let diff = (mask(computed) ^ mask(checksum)).to_le_bytes();
-    if diff.iter().filter(|byte| **byte != 0).count() == 1 {
-        return true;
-    }
-    // A changed byte alters the CRC by a table entry, advanced one step per following byte. Run the CRC
-    // backwards from the last byte and look for such an entry.
-    let mut diff = computed ^ checksum;
-    (0..length).any(|_| {
-        let byte = CRC_BY_TOP_BYTE[(diff >> 24) as usize];
-        let entry = CRC[usize::from(byte)];
-        let fixes = diff == entry && byte != 0;
-        diff = ((diff ^ entry) << 8) | u32::from(byte);
-        fixes
-    })
-}
-
-#[cfg(test)]
-mod tests;

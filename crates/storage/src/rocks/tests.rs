@@ -9,6 +9,7 @@ mod history;
 mod image;
 mod rejection;
 mod space;
+mod tail;
 
 use std::fs;
 use std::io;

@@ -86,5 +86,5 @@ pub fn owner(disk: &dyn Fn() -> Arc<dyn Disk>) {
         ..OWNER
     };
     let error = open(other_owner).err().expect("refused");
-    assert_eq!(error.source.kind(), io::ErrorKind::InvalidData, "{error}");
+    assert_eq!(error.source.kind(), io::ErrorKind::InvalidInput, "{error}");
 }

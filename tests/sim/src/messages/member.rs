@@ -203,6 +203,7 @@ impl Member {
             incarnation: Incarnation(self.id),
             boot: BootId(self.id * 1_000_000 + boot),
             boots: boot,
+            cold_start: raft::ColdStart::No,
             peer_address: self.name.clone(),
             timing: Timing {
                 heartbeat_ms: raft.heartbeat_ms,

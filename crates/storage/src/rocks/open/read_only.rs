@@ -1,6 +1,6 @@
 //! Read-only access to the stores of a stopped node, for recovery.
 //!
-//! Nothing here creates, changes or removes a file, so the directory may be on a read-only mount. The caller
+//! Nothing here creates, changes or removes a file in the directory, so it may be on a read-only mount. The caller
 //! must make sure that no controller runs on it.
 
 use std::io;
@@ -16,8 +16,9 @@ use super::ReplicaPaths;
 use crate::rocks::database::Database;
 use crate::rocks::options::{Options, STATE_FILES, rocks_error};
 use crate::rocks::reader::Reader;
-use crate::rocks::{codec, files, load, tail};
-use crate::{AppliedPosition, LogOwner, partitions_path};
+use crate::rocks::tail::{self, Condition};
+use crate::rocks::{codec, files, load};
+use crate::{AppliedPosition, LogOwner, corrupt, partitions_path};
 
 /// The Raft log of a stopped node.
 pub struct ReadOnlyLog {
@@ -27,24 +28,33 @@ pub struct ReadOnlyLog {
 }
 
 impl ReadOnlyLog {
-    /// Opens the log in `data_dir`. Fails with `InvalidData` if it is missing, unreadable or has another owner.
+    /// Opens the log in `data_dir`. Fails with `InvalidData` if it is missing or unreadable, and with
+    /// `InvalidInput` if it has another owner.
     pub fn open(data_dir: &Path, owner: LogOwner) -> io::Result<ReadOnlyLog> {
         let dir = data_dir.join("log");
-        let failed = |error| rocks_error(&dir, "cannot open the log", &error);
         let mut settings = Options::default().log(&Env::new().map_err(io::Error::other)?)?;
-        let (db, corruption) = match DB::open_for_read_only(&settings, &dir, false) {
-            Err(error) if error.kind() == rocksdb::ErrorKind::Corruption => {
-                settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-                let db = DB::open_for_read_only(&settings, &dir, false).map_err(failed)?;
-                // A torn write was never acknowledged, so dropping it loses nothing.
-                let is_torn = tail::find(&dir)?.is_some();
-                (
-                    db,
-                    (!is_torn).then(|| rocks_error(&dir, "cannot read the end of the log", &error)),
-                )
-            }
-            opened => (opened.map_err(failed)?, None),
+        let open = |settings: &rocksdb::Options| {
+            let opened = DB::open_for_read_only(settings, &dir, false);
+            opened.map_err(|error| rocks_error(&dir, "cannot open the log", &error))
         };
+        let condition = tail::inspect(&dir)?;
+        // RocksDB reads the copies only while it opens the database.
+        let copies = (condition != Condition::Intact)
+            .then(tempfile::tempdir)
+            .transpose()?;
+        if let Some(copies) = &copies {
+            tail::copy_intact_part(&dir, copies.path())?;
+            settings.set_wal_dir(copies.path());
+            settings.set_track_and_verify_wals_in_manifest(false);
+        }
+        let corruption = match condition {
+            Condition::Intact => open(&settings).err(),
+            // The other survivors have whatever of it was committed.
+            Condition::Torn(_) => None,
+            Condition::Corrupt(damage) => Some(corrupt(format!("cannot read the end of the log: {damage}"))),
+        };
+        settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        let db = open(&settings)?;
         load::check_owner(&db, &dir, Some(owner))?;
         Ok(ReadOnlyLog { db, dir, corruption })
     }

@@ -149,7 +149,7 @@ fn corruption_other_than_a_torn_write_is_rejected() {
     let zero = |bytes: &mut [u8], at: usize| bytes[at / 4096 * 4096..][..4096].fill(0);
     let block = |at: usize| at / 32_768 * 32_768;
     type Corruption<'a> = (&'a str, (u8, u64), &'a dyn Fn(&mut [u8], usize));
-    let corruptions: [Corruption<'_>; 9] = [
+    let corruptions: [Corruption<'_>; 8] = [
         ("a byte of the last write", (7, 0), &|bytes, begin| {
             bytes[begin + 40_000] ^= 0x40
         }),
@@ -161,9 +161,6 @@ fn corruption_other_than_a_torn_write_is_rejected() {
         }),
         ("its kind, next to zeros", (0, 0), &|bytes, begin| {
             bytes[begin + 6] ^= 2
-        }),
-        ("half a page of zeros within it", (7, 0), &|bytes, begin| {
-            bytes[(begin / 4096 + 3) * 4096..][..2048].fill(0);
         }),
         ("a page and a byte elsewhere", (7, 0), &|bytes, begin| {
             zero(bytes, begin + 60_000);

@@ -39,7 +39,7 @@ fn log_of_another_cluster_or_node_is_rejected() {
         (owned(0xaaaa, 2), "belongs to node 1, but this is node 2"),
     ] {
         let error = Log::open(dir.path(), owner, no_fatal()).err().unwrap();
-        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
         assert!(error.to_string().contains(expected), "{error}");
         assert!(
             error.to_string().contains(&dir.path().display().to_string()),

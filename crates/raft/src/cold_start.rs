@@ -1,0 +1,231 @@
+//! Keeps a replica that may have forgotten acknowledged entries from electing a leader that lacks them.
+//!
+//! Raft assumes that a disk remembers. A disk that returns from an earlier copy looks exactly like one that has crashed, so
+//! after an unclean stop a replica asks the other voters where their logs end. Their answers give it a *floor*: a log id
+//! that covers what it may have acknowledged. It then votes only for a candidate whose log reaches the floor, and campaigns
+//! only once its own does. It accepts appends as usual, and is *confirmed* when its log has reached the floor.
+//!
+//! | Who has responded                                       | Floor             | After a lost tail |
+//! |---------------------------------------------------------|-------------------|-------------------|
+//! | A leader with a quorum                                  | The leader's log  | The same          |
+//! | All voters                                              | The longest log   | The same          |
+//! | A confirmed voter recently in touch with a leader       | The longest log   | No floor          |
+//! | None of these, until the wait has passed                | None is needed    | No floor          |
+//!
+//! The last two rows trade safety for availability where nothing suggests a loss. If there was one, [`crate::fork`] finds it.
+//! A log that has dropped its tail is evidence, so such a replica waits without a limit.
+//!
+//! Invariant: this module only withholds votes, so it cannot break Raft's safety.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use types::{NodeId, PartitionId, ReplicaId};
+
+use crate::config::Timing;
+use crate::groups::Groups;
+use crate::network::last_logs::{self, LastLogId, LogEnd};
+use crate::peer::Peers;
+use crate::replica::Group;
+use crate::ticks;
+
+/// For how long a voter that was in touch with a leader vouches for its log.
+pub(crate) const WITNESS_TIME: Duration = Duration::from_secs(60);
+
+/// What a node knows about the end of its previous process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ColdStart {
+    /// There was none, or it has stopped cleanly with all its replicas confirmed.
+    #[default]
+    No,
+    /// It was killed, has lost power, or its disk was copied while it ran.
+    Unclean {
+        /// How long replicas wait for the missing voters.
+        wait: Duration,
+    },
+    /// The log has dropped a damaged last write.
+    LostTail,
+}
+
+/// Why a replica takes no part in elections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoteWait {
+    /// The nodes of the voters that have not responded.
+    pub missing: BTreeSet<NodeId>,
+    /// When the replica stops waiting, if it ever does.
+    pub remaining: Option<Duration>,
+}
+
+/// Which candidates one replica may support.
+pub(crate) struct VoteGuard {
+    state: Mutex<State>,
+    /// The end of the wait. `None` if it has no limit.
+    deadline: Option<Instant>,
+}
+
+enum State {
+    Waiting { missing: BTreeSet<NodeId> },
+    Floor(LastLogId),
+    Confirmed,
+}
+
+impl VoteGuard {
+    /// The guard of a replica on a node that started at `started_at`. A replica that seems new needs one too, because the
+    /// disk may predate it.
+    pub(crate) fn new(start: ColdStart, started_at: Instant) -> VoteGuard {
+        let waiting = State::Waiting {
+            missing: BTreeSet::new(),
+        };
+        let (state, deadline) = match start {
+            ColdStart::No => (State::Confirmed, None),
+            ColdStart::Unclean { wait } => (waiting, Some(started_at + wait)),
+            ColdStart::LostTail => (waiting, None),
+        };
+        let state = Mutex::new(state);
+        VoteGuard { state, deadline }
+    }
+
+    /// Whether the replica may vote for a candidate, possibly itself, whose log ends at `candidate`.
+    pub(crate) fn allows(&self, candidate: LastLogId) -> bool {
+        match *self.state.lock() {
+            State::Confirmed => true,
+            State::Floor(floor) if candidate >= floor => true,
+            State::Floor(_) | State::Waiting { .. } => self.has_expired(),
+        }
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        matches!(*self.state.lock(), State::Confirmed) || self.has_expired()
+    }
+
+    pub(crate) fn wait(&self) -> Option<VoteWait> {
+        match &*self.state.lock() {
+            State::Waiting { missing } if !missing.is_empty() && !self.has_expired() => Some(VoteWait {
+                missing: missing.clone(),
+                remaining: self.deadline.map(|at| at.duration_since(Instant::now())),
+            }),
+            _ => None,
+        }
+    }
+
+    fn has_expired(&self) -> bool {
+        self.deadline.is_some_and(|at| Instant::now() >= at)
+    }
+
+    /// Takes the responses of one round. `missing` has the nodes of the other voters.
+    fn observe(&self, own: LastLogId, others: &[LogEnd], missing: BTreeSet<NodeId>) {
+        let longest = others.iter().map(|other| other.last).fold(own, Ord::max);
+        let has_witness = self.deadline.is_some() && others.iter().any(|other| !other.is_cold);
+        let is_complete = missing.is_empty() || has_witness;
+        let of_leader = others
+            .iter()
+            .filter(|other| other.is_leader)
+            .map(|leader| leader.last)
+            .max();
+        let found = of_leader.or(is_complete.then_some(longest));
+        let mut state = self.state.lock();
+        // Each floor is enough by itself, and a rising one might never be reached under load.
+        let floor = match *state {
+            State::Confirmed => return,
+            State::Floor(floor) => Some(found.map_or(floor, |found| found.min(floor))),
+            State::Waiting { .. } => found,
+        };
+        *state = match floor {
+            Some(floor) if own >= floor => State::Confirmed,
+            Some(floor) => State::Floor(floor),
+            None => State::Waiting { missing },
+        };
+    }
+}
+
+/// Surveys the voters of all replicas that are not confirmed, until the node is dropped.
+pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing) {
+    loop {
+        let (Some(groups), Some(peers)) = (groups.upgrade(), peers.upgrade()) else {
+            return;
+        };
+        let surveys: Vec<Survey> = groups
+            .all()
+            .iter()
+            .filter_map(|open| Survey::new(open.group()))
+            .collect();
+        let interval = if surveys.is_empty() {
+            timing.election_max()
+        } else {
+            timing.tick()
+        };
+        let ends = query_voters(&peers, &surveys, timing).await;
+        surveys.iter().for_each(|survey| survey.conclude(&ends));
+        let opened = groups.opened();
+        drop((groups, peers));
+        tokio::select! {
+            () = sleep(interval) => {}
+            () = opened.notified() => {}
+        }
+    }
+}
+
+/// One replica's question to its group.
+struct Survey {
+    /// Weak, so that the replica can be closed meanwhile.
+    group: Weak<Group>,
+    partition: PartitionId,
+    others: Vec<(ReplicaId, NodeId)>,
+}
+
+impl Survey {
+    /// Returns `None` if the replica needs no answer, or has yet to learn its voters from a leader.
+    fn new(group: &Arc<Group>) -> Option<Survey> {
+        let server = group.server.borrow_watched();
+        let membership = server.membership_config.membership();
+        if group.vote_guard.is_confirmed() || membership.voter_ids().next().is_none() {
+            return None;
+        }
+        let others = membership.voter_ids().filter(|voter| *voter != group.replica.0);
+        let located = |voter| Some((ReplicaId(voter), NodeId(membership.get_node(&voter)?.node)));
+        Some(Survey {
+            group: Arc::downgrade(group),
+            partition: group.partition,
+            others: others.filter_map(located).collect(),
+        })
+    }
+
+    fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>) {
+        let Some(group) = self.group.upgrade() else { return };
+        let others = self.others.iter();
+        let responses: Vec<LogEnd> = others
+            .clone()
+            .filter_map(|(id, _)| ends.get(id).copied())
+            .collect();
+        let missing = others
+            .filter(|(id, _)| !ends.contains_key(id))
+            .map(|(_, node)| *node);
+        group
+            .vote_guard
+            .observe(group.last_log(), &responses, missing.collect());
+        ticks::update_election_timer(&group, Instant::now());
+    }
+}
+
+/// Sends each node one query for all groups.
+async fn query_voters(peers: &Arc<Peers>, surveys: &[Survey], timing: Timing) -> BTreeMap<ReplicaId, LogEnd> {
+    let mut by_node: BTreeMap<NodeId, Vec<(PartitionId, ReplicaId)>> = BTreeMap::new();
+    for survey in surveys {
+        for (replica, node) in &survey.others {
+            by_node
+                .entry(*node)
+                .or_default()
+                .push((survey.partition, *replica));
+        }
+    }
+    let limit = Duration::from_millis(timing.election_min_ms);
+    let queries = by_node
+        .iter()
+        .map(|(node, replicas)| last_logs::query_ends(peers, *node, replicas, limit));
+    join_all(queries).await.into_iter().flatten().flatten().collect()
+}

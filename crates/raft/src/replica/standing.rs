@@ -1,0 +1,48 @@
+//! Whether a replica can vouch for its log: see [`crate::cold_start`] and [`crate::fork`].
+
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::{Group, Replica};
+use crate::cold_start::{VoteWait, WITNESS_TIME};
+use crate::network::last_logs::{self, LastLogId, LogEnd};
+
+impl Group {
+    pub(crate) fn last_log(&self) -> LastLogId {
+        last_logs::comparable(self.raft.data_metrics().borrow_watched().last_log)
+    }
+
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.errors.fork().is_none()
+            && (self.vote_guard.is_confirmed() || self.vote_guard.allows(self.last_log()))
+    }
+
+    /// What the replica tells a peer about the end of its log.
+    pub(crate) fn log_end(&self) -> LogEnd {
+        let age = self.quorum_age_ms().map(Duration::from_millis);
+        let was_in_touch = |limit| age.is_some_and(|age| age <= limit);
+        LogEnd {
+            last: self.last_log(),
+            is_cold: !(self.vote_guard.is_confirmed() && was_in_touch(WITNESS_TIME)),
+            is_leader: self.own_leader_id().is_some() && was_in_touch(self.timing.election_max()),
+        }
+    }
+}
+
+impl Replica {
+    /// Whether the replica has whatever it may have acknowledged before this node started.
+    pub fn is_confirmed(&self) -> bool {
+        self.group().vote_guard.is_confirmed()
+    }
+
+    /// Whom the replica waits for before it votes, if anybody.
+    pub fn vote_wait(&self) -> Option<VoteWait> {
+        self.group().vote_guard.wait()
+    }
+
+    /// Describes how the replica's committed log differs from its leader's, if it does.
+    pub fn fork(&self) -> Option<&str> {
+        self.group().errors.fork()
+    }
+}
