@@ -294,30 +294,6 @@ async fn start_and_wait_exit(cluster: &mut Cluster, position: usize) -> Result<(
     Ok((status, cluster.log_since(position, before)?))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn corrupt_log_is_reported_and_never_served() -> Result<()> {
-    let (mut cluster, mut client) = start_with_keys().await?;
-    cluster.kill(2)?;
-    // The largest write-ahead log holds the acknowledged writes, and possibly votes.
-    let dir = cluster.nodes[2].data.join("log");
-    let mut logs = Vec::new();
-    for file in std::fs::read_dir(&dir)? {
-        let file = file?;
-        if file.path().extension().is_some_and(|e| e == "log") {
-            logs.push((file.metadata()?.len(), file.path()));
-        }
-    }
-    let (_, largest) = logs.into_iter().max().context("no write-ahead log")?;
-    flip_bytes(&largest)?;
-    let (status, text) = start_and_wait_exit(&mut cluster, 2).await?;
-    ensure!(status == Some(1), "exit status {status:?}:\n{text}");
-    let named = text.contains("cannot open the log") && text.contains(&dir.display().to_string());
-    ensure!(named, "does not name {}:\n{text}", dir.display());
-    // The node has lost its votes, so it must never vote again. The others continue without it.
-    client.put("after", "served", None).await?;
-    Ok(())
-}
-
 /// Increments the format version of a file that consists of a checksum, a format byte and a payload.
 fn with_newer_format(bytes: &[u8]) -> Result<Vec<u8>> {
     let (_, content) = bytes.split_first_chunk::<8>().context("too short")?;

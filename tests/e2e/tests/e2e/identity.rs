@@ -34,7 +34,7 @@ fn rejected_as_node_3(cluster: &Cluster, position: usize) -> Result<String> {
     Ok(text)
 }
 
-fn copy_directory(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
+pub(crate) fn copy_directory(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
     let status = std::process::Command::new("cp")
         .arg("-a")
         .arg(from)
