@@ -45,7 +45,7 @@ pub use report::{NamespaceReport, PartitionReport, Report, SourceKind};
 
 use super::cluster::{self, FIRST_LOG_ID, NewCluster};
 use super::partition::ClusterRestore;
-use super::{RestoreError, RestoreSource, SetSelector};
+use super::{RestoreError, RestoreSource, SetContents, SetSelector};
 use replay::rank;
 use survivor::{Candidate, Survivor};
 
@@ -211,6 +211,11 @@ impl Recovery {
     /// What is recovered and what may be lost.
     pub fn report(&self) -> &Report {
         &self.report
+    }
+
+    /// Describes the set in the repository, if one was given.
+    pub fn set_contents(&self) -> Option<SetContents> {
+        self.set.as_ref().map(RestoreSource::contents)
     }
 
     /// Creates the first node of the new cluster, like [`super::restore`]. Partitions without a source start

@@ -45,6 +45,9 @@ pub struct Args {
     /// Keyring file for an encrypted set
     #[arg(long, value_name = "FILE", requires = "repository")]
     keyring: Option<PathBuf>,
+    /// Accept a set that is not encrypted, although the keyring cannot authenticate it
+    #[arg(long, requires = "keyring")]
+    allow_plaintext: bool,
     /// Start these partitions empty if they have neither a surviving replica nor a snapshot
     #[arg(long, value_name = "PARTITION,...", value_delimiter = ',')]
     accept_lost: Vec<u32>,
@@ -82,6 +85,12 @@ pub async fn run(args: &Args, output: &Output) -> Result {
         .on("the replicas to be verified", planning)
         .await
         .map_err(failure)?;
+    if args.keyring.is_some()
+        && !args.allow_plaintext
+        && let Some(set) = recovery.set_contents()
+    {
+        restore::require_encrypted(&set)?;
+    }
     let report = recovery.report();
     for warning in &report.warnings {
         eprintln!("warning: {warning}");

@@ -92,6 +92,9 @@ pub struct Args {
     /// Keyring file for an encrypted set; with --namespace, the controller uses its own
     #[arg(long, value_name = "FILE", conflicts_with_all = ["namespace", "new_name"])]
     keyring: Option<PathBuf>,
+    /// Accept a set that is not encrypted, although the keyring cannot authenticate it
+    #[arg(long, requires = "keyring")]
+    allow_plaintext: bool,
     /// Restore only this namespace, or the service NAMESPACE/NAME, into the running cluster
     #[arg(short, long, value_name = "NAME", requires = "from_or_as")]
     pub namespace: Option<String>,
@@ -243,6 +246,18 @@ pub(super) fn keys(keyring: Option<&Path>) -> Result<Keys> {
     Ok(keyring.map_or(Keys::None, Keys::Decrypt))
 }
 
+/// Rejects a set that the keyring does not authenticate. An encrypted set accepts only encrypted snapshots and logs.
+pub(super) fn require_encrypted(set: &SetContents) -> Result {
+    if !set.key_ids.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "set {} is not encrypted, so anyone who can write to the repository could have forged it",
+        set.set
+    ))
+    .with_hint("choose an encrypted set with --set, or pass --allow-plaintext if you trust this one"))
+}
+
 /// Runs the command.
 pub async fn run(args: &Args, output: &Output) -> Result {
     let env = Env::production();
@@ -258,6 +273,9 @@ pub async fn run(args: &Args, output: &Output) -> Result {
     .await
     .map_err(failure)?;
     let mut from = source.contents();
+    if args.keyring.is_some() && !args.allow_plaintext {
+        require_encrypted(&from)?;
+    }
     if from.restored_to_ms.is_some() {
         from.namespaces = replayed::namespaces(&source, &env).await.unwrap_or_else(|error| {
             eprintln!("warning: cannot list the namespaces at that time: {error}");
@@ -266,12 +284,6 @@ pub async fn run(args: &Args, output: &Output) -> Result {
     }
     for reason in &from.passed_over {
         eprintln!("skipped: {reason}");
-    }
-    if args.keyring.is_some() && from.key_ids.is_empty() {
-        eprintln!(
-            "warning: set {} is not encrypted, so the keyring does not authenticate it",
-            from.set
-        );
     }
     if args.selector() == SetSelector::Latest
         && let Ok(Some(until_ms)) = source.archived_until_ms().await

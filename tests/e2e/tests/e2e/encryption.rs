@@ -133,6 +133,9 @@ async fn encrypted_sets_are_incremental_and_need_their_key() -> Result<()> {
     cli.check(&format!("{restore} --data-dir none"), 1, &[&new_id, "--keyring"])?;
     cli.check(&format!("{restore} --data-dir none --keyring old"), 1, &[&new_id])?;
     cli.check(&format!("{restore} --data-dir plain --set 1"), 0, &[])?;
+    let plaintext = format!("{restore} --data-dir trusted --set 1 --keyring new");
+    cli.check(&plaintext, 1, &["set 1 is not encrypted", "--allow-plaintext"])?;
+    cli.check(&format!("{plaintext} --allow-plaintext"), 0, &[])?;
     cli.check(
         &format!("{restore} --data-dir older --set 3 --keyring old"),
         0,
@@ -173,6 +176,11 @@ async fn encrypted_sets_are_incremental_and_need_their_key() -> Result<()> {
     let repository = cluster.repository();
     let recover = format!("recover --from {data} --repository {repository} --dry-run");
     cli.check(&recover, 1, &[&new_id, "--keyring"])?;
+    cli.check(
+        &format!("{recover} --set 1 --keyring new"),
+        1,
+        &["--allow-plaintext"],
+    )?;
     cli.check(&format!("{recover} --keyring new"), 0, &[]).map(drop)
 }
 
