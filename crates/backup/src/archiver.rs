@@ -9,8 +9,10 @@
 //!
 //! - No write waits for the archive. A backlog that exceeds its bound is purged, which leaves a gap.
 //! - Only committed entries are uploaded, so segments may overlap, and no node needs to exclude another.
+//! - An archive that another history of the cluster has written is never continued (`continuity`).
 
 mod base;
+mod continuity;
 mod idle;
 mod status;
 mod upload;
@@ -27,6 +29,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use proto::peer::{ArchivedLog, NodeReport, StatusAsk};
 use raft::LogHold;
 use repository::Permits;
+use repository::log_archive::SegmentId;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use types::epoch::CLUSTER_VERSION_OLDEST;
@@ -35,7 +38,7 @@ use types::{NodeId, PartitionId};
 pub(crate) use self::status::{cluster_notices, cluster_problems};
 use self::upload::Uploader;
 use crate::config::SnapshotsConfig;
-use crate::snapshotter::Snapshotter;
+use crate::snapshotter::{FORK_ADVICE, Snapshotter};
 
 /// Number of intervals without an upload after which a follower uploads.
 const FOLLOWER_DELAY: u32 = 3;
@@ -43,6 +46,9 @@ const FOLLOWER_DELAY: u32 = 3;
 const RETIREMENT_DELAY: u32 = 60;
 /// How long a node that is about to stop tries to archive its logs.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why a log is not archived.
+const FORKED: &str = "it holds another history of this cluster, as after a return to a disk image";
 
 /// One node's share of the archive.
 pub(crate) struct Archiver {
@@ -79,6 +85,8 @@ struct Progress {
     complete_at: Option<Instant>,
     /// When this node began to track the log.
     tracked_at: Instant,
+    /// The last segment, if this node has found that to be from another history.
+    forked_at: Option<SegmentId>,
 }
 
 #[derive(Default)]
@@ -95,6 +103,7 @@ impl Default for Progress {
             advanced_at: None,
             complete_at: None,
             tracked_at: Instant::now(),
+            forked_at: None,
         }
     }
 }
@@ -346,6 +355,10 @@ impl Hooks for Archiver {
         let base = *self.base.lock();
         report.archive_lacks_set = base == base::State::Broken;
         report.archive_awaits_set = base == base::State::Starting;
+        let is_forked = |progress: &Progress| progress.forked_at.is_some() && progress.index.is_none();
+        if report.repository_trouble.is_empty() && self.progress.lock().values().any(is_forked) {
+            report.repository_trouble = format!("the log archive has stopped: {FORKED}; {FORK_ADVICE}");
+        }
     }
 
     fn report_details(&self, request: &StatusAsk, report: &mut NodeReport) {

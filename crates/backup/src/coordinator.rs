@@ -1,4 +1,4 @@
-//! The snapshot coordinator, which runs on the leader of the meta partition.
+//! The snapshot coordinator, which runs on the leader of the meta partition, or on a node that stands in for it (`role`).
 //!
 //! A job spans many partitions and nodes and must survive the loss of any node, including the coordinator's.
 //! Jobs are therefore records in the meta partition, and the coordinator is a level-triggered reconciler
@@ -23,6 +23,7 @@
 mod gc;
 mod observer;
 mod publish;
+mod role;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,9 +42,11 @@ use types::PartitionId;
 pub(crate) use gc::sweep_periodically;
 pub(crate) use gc::{retention, sweep_once};
 
+use crate::Shared;
 use crate::snapshotter::{Snapshotter, job_span};
 use crate::spans::JobSpans;
 use observer::Observer;
+use role::{Role, RoleFinder};
 
 /// Interval between passes while a partition is waiting for a busy node or for its backoff to end.
 const WAITING_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,7 +57,7 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between passes when there are no jobs or schedules.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Soft state that is kept while this node leads the meta partition. Losing it only causes delay.
+/// Soft state that is kept while this node coordinates. Losing it only causes delay.
 #[derive(Default)]
 struct LeaderState {
     observer: Observer,
@@ -68,23 +71,26 @@ struct LeaderState {
     spans: JobSpans,
 }
 
-/// Coordinates snapshot jobs whenever this node leads the meta partition. Never returns.
-pub(crate) async fn run(core: Arc<Core>, snapshotter: Arc<Snapshotter>) {
-    let mut changed = snapshotter.shared.records_changed.subscribe();
+/// Coordinates snapshot jobs whenever this node has that role. Never returns.
+pub(crate) async fn run(core: Arc<Core>, shared: Arc<Shared>, snapshotter: Option<Arc<Snapshotter>>) {
+    let mut changed = shared.records_changed.subscribe();
     let mut leaders = core.leaders().changes();
+    let mut roles = RoleFinder::new(snapshotter.is_some());
     let mut state = LeaderState::default();
     loop {
         changed.mark_unchanged();
         leaders.mark_unchanged();
-        let leads = core.leads(PartitionId::META);
-        let pause = if leads {
-            reconcile(&core, &snapshotter, &mut state).await
-        } else {
+        let role = roles.find(&core).await;
+        if role != Role::Coordinator {
             state = LeaderState::default();
-            IDLE_INTERVAL
+        }
+        let pause = match role {
+            Role::Coordinator => reconcile(&core, snapshotter.as_ref(), &mut state).await,
+            Role::Standby => SCHEDULE_INTERVAL,
+            Role::Idle => IDLE_INTERVAL,
         };
         tokio::select! {
-            _ = changed.changed(), if leads => {}
+            _ = changed.changed() => {}
             _ = leaders.changed() => {}
             Some(finished) = state.publishers.join_next() => {
                 if let Ok(finish) = finished {
@@ -98,7 +104,11 @@ pub(crate) async fn run(core: Arc<Core>, snapshotter: Arc<Snapshotter>) {
 }
 
 /// Runs one pass. Returns the delay until the next one, unless a change triggers it earlier.
-async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut LeaderState) -> Duration {
+async fn reconcile(
+    core: &Arc<Core>,
+    snapshotter: Option<&Arc<Snapshotter>>,
+    state: &mut LeaderState,
+) -> Duration {
     let snapshots = match core.read_meta(records::read) {
         Ok(Some(snapshots)) => snapshots,
         Ok(None) => return RUNNING_INTERVAL,
@@ -109,12 +119,14 @@ async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut
     };
     state.spans.observe(core, &snapshots.jobs);
     let waiting = snapshots.tasks.iter().any(|task| task.running.is_none());
-    let has_schedules = !snapshots.schedules.is_empty();
+    let has_schedules = snapshotter.is_some() && !snapshots.schedules.is_empty();
     let at = state.schedules_checked_at;
     let schedules_now = has_schedules && at.is_none_or(|at| at.elapsed() >= SCHEDULE_INTERVAL);
     let open = snapshots.jobs.iter().any(|job| !job.state().is_terminal());
     if !open && !schedules_now {
-        state.sync_publishers(core, snapshotter, &[]);
+        if let Some(snapshotter) = snapshotter {
+            state.sync_publishers(core, snapshotter, &[]);
+        }
         return if has_schedules {
             SCHEDULE_INTERVAL
         } else {
@@ -149,7 +161,10 @@ async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut
         let due = due_snapshots(input, &limits, core.env().clock.wall_ms());
         changes.extend(due.into_iter().map(records::Change::Begin));
     }
-    state.sync_publishers(core, snapshotter, &publish);
+    match snapshotter {
+        Some(snapshotter) => state.sync_publishers(core, snapshotter, &publish),
+        None => changes.extend(publish::unpublishable(&snapshots.jobs).map(records::Change::Finish)),
+    }
     for change in changes {
         propose(core, change).await;
     }
@@ -160,13 +175,15 @@ async fn reconcile(core: &Arc<Core>, snapshotter: &Arc<Snapshotter>, state: &mut
     }
 }
 
-/// Returns the planner's limits. A short retry budget for requests also caps the backoff between attempts.
-fn limits(snapshotter: &Snapshotter) -> SnapshotLimits {
+/// Returns the planner's limits. A short retry budget for requests also caps the backoff between attempts. A node
+/// without a repository coordinates only while no node has one, so it lets the jobs fail soon.
+fn limits(snapshotter: Option<&Arc<Snapshotter>>) -> SnapshotLimits {
     let defaults = SnapshotLimits::default();
+    let cap_ms = snapshotter.map_or(defaults.backoff_ms, |snapshotter| {
+        snapshotter.settings().retry_budget_ms / 2
+    });
     SnapshotLimits {
-        backoff_max_ms: defaults
-            .backoff_max_ms
-            .min(snapshotter.settings().retry_budget_ms / 2),
+        backoff_max_ms: defaults.backoff_max_ms.min(cap_ms),
         ..defaults
     }
 }

@@ -42,7 +42,7 @@ use types::{NodeId, PartitionId};
 pub use access::auth_to_api;
 pub use backups::{Backups, Orchestrator, StartBackup};
 use config::SnapshotsConfig;
-pub use snapshotter::{Snapshotter, check_repository};
+pub use snapshotter::{NEW_REPOSITORY_LABEL, Snapshotter, check_repository};
 
 /// Creates a restored service, given its namespace and name, for the caller of the restore.
 pub type CreateService = Arc<
@@ -89,8 +89,12 @@ pub fn register(
         snapshotter.clone(),
         create_service,
     ));
+    registry.task(coordinator::run(
+        core.clone(),
+        shared.clone(),
+        snapshotter.clone(),
+    ));
     if let Some(snapshotter) = &snapshotter {
-        registry.task(coordinator::run(core.clone(), snapshotter.clone()));
         registry.task(coordinator::sweep_periodically(core.clone(), snapshotter.clone()));
         registry.task(snapshotter::sample_load(core.clone(), snapshotter.clone()));
         registry.task(snapshotter::monitor_health(snapshotter.clone()));

@@ -4,6 +4,7 @@
 //! - `runner` finds this node's assignments in the meta partition. `crate::coordinator` makes them.
 //! - `attempt` snapshots one partition, and `progress`, `timeline` and `trace` report on it.
 //! - `load` feeds client load to the permits, and `health` probes the repository.
+//! - `lineage` checks that the repository holds this cluster's own history.
 //! - `map`, `integrity` and `sets` read and check published snapshots, for the API and for restores.
 //! - `replicas` downloads snapshots for lagging replicas.
 //!
@@ -13,6 +14,7 @@
 mod attempt;
 mod health;
 mod integrity;
+mod lineage;
 mod load;
 mod map;
 mod progress;
@@ -41,6 +43,8 @@ use types::{ClusterId, PartitionId, ReplicaId};
 pub(crate) use health::monitor_health;
 pub use health::{RepositoryFailure, check_repository};
 pub(crate) use integrity::{verify_download, verify_for_restore};
+pub use lineage::NEW_REPOSITORY_LABEL;
+pub(crate) use lineage::{FORK_ADVICE, has_new_repository_label};
 pub(crate) use load::sample_load;
 pub(crate) use map::{decode_map, encode_map};
 pub(crate) use replicas::{fetch, offer};
@@ -72,6 +76,7 @@ pub struct Snapshotter {
     store: Option<Store>,
     /// Opened on first use. If that fails, the next use tries again.
     repository: OnceCell<Repository>,
+    lineage: lineage::Lineage,
     scheduler: Scheduler,
     threads: SnapshotRuntime,
     /// Minimum snapshot size for a replica to download it from the repository.
@@ -121,6 +126,7 @@ impl Snapshotter {
             store,
             shared,
             repository: OnceCell::new(),
+            lineage: lineage::Lineage::default(),
             threads,
             fetch_bytes_min: snapshots.fetch_bytes_min,
             last_failure: Mutex::default(),
@@ -219,7 +225,18 @@ impl Snapshotter {
     async fn open(&self, retry_budget_ms: u64) -> Result<Repository, Error> {
         let keys = self.keys().await?;
         if let Some(opened) = self.repository.get() {
-            return Ok(opened.with_retry_budget(retry_budget_ms).with_keys(keys));
+            let opened = opened.with_retry_budget(retry_budget_ms).with_keys(keys);
+            // A write to a directory creates its parents, so it would succeed below an empty mount point.
+            if self.store.is_none()
+                && self.settings.is_directory()
+                && let Err(error) = opened.check_marker().await
+            {
+                if error.cause != Cause::Missing {
+                    return Err(error);
+                }
+                self.prepare(&self.settings).await?;
+            }
+            return Ok(opened);
         }
         // Concurrent callers open it independently. If they queued, then during an outage each would start
         // its own retry budget only after the previous caller had failed.
@@ -246,12 +263,19 @@ impl Snapshotter {
         }
     }
 
+    /// Opens the repository for writing. It is created only if the cluster has had none, or starts a new one.
     async fn prepare(&self, settings: &repository::Config) -> Result<Repository, Error> {
         match &self.store {
             Some(store) => {
                 Repository::prepare_with_store(store.clone(), settings, self.cluster, &self.env).await
             }
-            None => Repository::prepare(settings, self.cluster, &self.env).await,
+            None => {
+                if !self.may_create_repository()? {
+                    let found = Repository::open(settings, self.cluster, &self.env).await;
+                    found.map_err(|error| self.explain_missing(error))?;
+                }
+                Repository::prepare(settings, self.cluster, &self.env).await
+            }
         }
     }
 

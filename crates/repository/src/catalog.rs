@@ -24,6 +24,15 @@ pub struct CatalogEntry<Id, M> {
     pub content: Result<M, Error>,
 }
 
+/// What the names of a cluster's sets tell about the newest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewestSet {
+    /// The highest number of any set, even of one that is deleted or truncated, or 0.
+    pub highest_number: u64,
+    /// The newest set that is neither.
+    pub id: Option<SetId>,
+}
+
 /// A manifest together with its inline files.
 #[derive(Debug, Clone)]
 pub struct InlineManifest {
@@ -71,6 +80,17 @@ impl Repository {
         let named = |entry: ListedObject| Some((names::parse_id(&entry.path)?, entry.modified_ms));
         let live = listed.into_iter().rev().filter(|entry| !entry.is_tombstone);
         self.read_entries(live.filter_map(named), |id| self.set(id)).await
+    }
+
+    /// Finds the newest set with a single request.
+    pub async fn newest_set(&self) -> Result<NewestSet, Error> {
+        let listed = self.list_flat(&self.names.sets()).await?;
+        let id = |entry: &ListedObject| names::parse_id::<SetId>(&entry.path);
+        let has_content = |entry: &&ListedObject| entry.size_bytes > envelope::HEADER_BYTES as u64;
+        Ok(NewestSet {
+            highest_number: listed.iter().filter_map(id).max().map_or(0, |id| id.number),
+            id: listed.iter().filter(has_content).filter_map(id).max(),
+        })
     }
 
     /// Reads the listed manifests concurrently, omitting those that are missing or tombstoned.

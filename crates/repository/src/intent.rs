@@ -121,7 +121,8 @@ impl Repository {
         in_scope: impl Fn(MarkerOwner) -> bool,
     ) -> Result<CondemnedObjects, Error> {
         let mut objects = CondemnedObjects::default();
-        for path in self.list_flat(&self.names.condemned_lists()).await? {
+        for listed in self.list_flat(&self.names.condemned_lists()).await? {
+            let path = listed.path;
             if !names::parse_id::<MarkerId>(&path).is_some_and(|id| in_scope(id.owner)) {
                 continue;
             }

@@ -45,7 +45,7 @@ pub use aimd::{AimdLimiter, LoadSample};
 pub use backup::{
     Archive, BackupManifest, BackupName, BackupPart, BackupSource, PartId, PartReader, PartWriter,
 };
-pub use catalog::{CatalogEntry, InlineManifest};
+pub use catalog::{CatalogEntry, InlineManifest, NewestSet};
 pub use config::Config;
 pub use duty_cycle::DutyCycle;
 pub use encryption::Keys;

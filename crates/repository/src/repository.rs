@@ -199,7 +199,8 @@ impl Repository {
         self.list_prefixes(None).await
     }
 
-    async fn check_marker(&self) -> Result<(), Error> {
+    /// Checks that the repository exists, and that this build reads its format.
+    pub async fn check_marker(&self) -> Result<(), Error> {
         let path = Path::from(names::FORMAT);
         let object = self.get("open repository", &path).await?;
         let read = envelope::decode::<RepositoryMarker>(Kind::Repository, &object);
@@ -409,10 +410,12 @@ impl Repository {
 
     /// Lists the objects directly under a small prefix. The delimiter saves a server that is backed by a
     /// filesystem from walking its whole bucket.
-    pub(crate) async fn list_flat(&self, prefix: &Path) -> Result<BTreeSet<Path>, Error> {
+    pub(crate) async fn list_flat(&self, prefix: &Path) -> Result<Vec<ListedObject>, Error> {
         let list = || self.store.list_with_delimiter(Some(prefix));
         let found = self.request_with_retry("list", prefix, list).await?;
-        Ok(found.objects.into_iter().map(|object| object.location).collect())
+        let mut listed: Vec<_> = found.objects.into_iter().map(ListedObject::from).collect();
+        listed.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(listed)
     }
 
     /// Lists a limited number of the objects under a prefix, in any order.

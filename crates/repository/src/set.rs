@@ -60,8 +60,8 @@ impl Repository {
         .await
     }
 
-    /// Publishes a set, or returns the existing set with the same number. An early intent saves two requests
-    /// if it still matches the set. Transient errors and [`Cause::Revoked`] are worth another attempt.
+    /// Publishes a set, or returns the existing one with the same number and snapshots. An early intent saves two
+    /// requests if it still matches the set. Transient errors and [`Cause::Revoked`] are worth another attempt.
     pub async fn publish_set(
         &self,
         set: &SetManifest,
@@ -111,8 +111,12 @@ impl Repository {
         let ids: Vec<SnapshotId> = set.ids().collect();
         // The two checks are independent, so they run concurrently.
         let (existing, missing) = futures::join!(self.find_set(set.number), self.find_missing(&ids));
-        if let Some(found) = existing? {
-            return Ok(found);
+        if let Some((id, found)) = existing? {
+            if found.ids().eq(set.ids()) {
+                return Ok(id);
+            }
+            let text = "another history of this cluster has published a set with that number";
+            return Err(Error::new("publish set", set.number, Cause::Invalid(text.into())));
         }
         if let Some(id) = self.find_condemned(set, &set_intent.condemned) {
             return Err(Error::new("reference snapshot", id, Cause::PendingDeletion));
@@ -160,11 +164,15 @@ impl Repository {
     }
 
     /// Returns a readable set with this number, if there is one.
-    async fn find_set(&self, number: u64) -> Result<Option<SetId>, Error> {
-        for path in self.list_flat(&self.names.sets()).await? {
-            match names::parse_id::<SetId>(&path) {
-                Some(id) if id.number == number && self.set(id).await.is_ok() => return Ok(Some(id)),
-                _ => {}
+    async fn find_set(&self, number: u64) -> Result<Option<(SetId, SetManifest)>, Error> {
+        for listed in self.list_flat(&self.names.sets()).await? {
+            let Some(id) = names::parse_id::<SetId>(&listed.path).filter(|id| id.number == number) else {
+                continue;
+            };
+            match self.set(id).await {
+                Ok(set) => return Ok(Some((id, set))),
+                Err(error) if error.cause.is_transient() => return Err(error),
+                Err(_) => {}
             }
         }
         Ok(None)

@@ -11,14 +11,15 @@ use machine::record::state;
 use node::Core;
 use prost::Message;
 use raft::{CommittedBatch, CommittedLog, Replica};
-use repository::log_archive::{ArchivedBatch, OwnerChange, Segment, SegmentId};
+use repository::log_archive::{ArchivedBatch, ListedSegment, OwnerChange, Segment, SegmentId};
 use repository::{Cause, Error, QueuePosition, Repository};
 use tokio::time::{Instant, sleep};
 use types::PartitionId;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::{ARCHIVE_SEGMENT_BYTES, CLOCK_SKEW_MS};
 
-use super::{Archiver, FOLLOWER_DELAY};
+use super::continuity::{self, Continuity};
+use super::{Archiver, FOLLOWER_DELAY, FORKED};
 
 /// Number of intervals for which a leader that lacks entries waits for a follower to upload them. A follower waits twice
 /// as long.
@@ -61,7 +62,7 @@ struct Round {
     repository: Repository,
 }
 
-fn local_error(partition: PartitionId, error: impl ToString) -> Error {
+pub(super) fn local_error(partition: PartitionId, error: impl ToString) -> Error {
     Error::new(
         "read the log of partition",
         partition,
@@ -135,6 +136,7 @@ impl Uploader {
             let upload = async {
                 // A retry would hold a permit while it waits.
                 let repository = shared.snapshotter.repository().await?.with_retry_budget(0);
+                shared.snapshotter.check_lineage_once(&repository).await?;
                 let round = Round {
                     core,
                     archiver: shared,
@@ -222,7 +224,7 @@ impl Uploader {
     }
 
     /// Returns the index after which to upload, and whether entries before that are lost. Returns `None` while another
-    /// replica may still upload those.
+    /// replica may still upload those, or while this one is behind the archive.
     async fn find_start(&mut self, round: &Round) -> Result<Option<(u64, bool)>, Error> {
         let partition = round.partition;
         let purged = round.replica.log_indexes().purged;
@@ -230,6 +232,9 @@ impl Uploader {
         let mut archived = progress.index.filter(|index| *index >= purged);
         if archived.is_none() {
             let listed = round.repository.segments(partition, purged).await?;
+            if !round.continues(&listed).await? {
+                return Ok(None);
+            }
             archived = listed
                 .last()
                 .map(|segment| segment.id.last)
@@ -291,6 +296,31 @@ fn to_archived(entry: CommittedBatch) -> ArchivedBatch {
 }
 
 impl Round {
+    /// Whether the replica's log is known to continue these segments. Fails if it contradicts them.
+    async fn continues(&self, listed: &[ListedSegment]) -> Result<bool, Error> {
+        let last = listed.last().map(|segment| segment.id);
+        let known = self.archiver.progress_of(self.partition).forked_at;
+        let found = if known.is_some() && known == last {
+            Continuity::Forked
+        } else {
+            continuity::compare(&self.core, &self.replica, &self.repository, listed).await?
+        };
+        match found {
+            Continuity::Continues => Ok(true),
+            Continuity::Unknown => Ok(false),
+            Continuity::Forked => {
+                self.archiver
+                    .update(self.partition, |progress| progress.forked_at = last);
+                let cause = Cause::Invalid(FORKED.to_owned());
+                Err(Error::new(
+                    "continue the archive of partition",
+                    self.partition,
+                    cause,
+                ))
+            }
+        }
+    }
+
     async fn read(&self, after: u64, last: u64) -> Result<Option<CommittedLog>, Error> {
         let replica = self.replica.clone();
         let read = move || replica.read_committed(after, last, ARCHIVE_SEGMENT_BYTES);

@@ -1,5 +1,5 @@
 //! Periodic garbage collection of the snapshots that retention no longer keeps. Concurrent sweeps are safe,
-//! but only the meta leader runs the periodic one.
+//! but only the coordinator runs the periodic one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,18 +11,19 @@ use node::Core;
 use repository::{Cause, Error, Repository, Retention, SnapshotId, SweepReport};
 use types::PartitionId;
 
+use super::role::is_coordinator;
 use crate::snapshotter::Snapshotter;
 
 /// Interval between sweeps. It matches the grace period, within which nothing is deleted anyway.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Sweeps the repository periodically while this node leads the meta partition. Never returns.
+/// Sweeps the repository periodically while this node is the coordinator. Never returns.
 pub(crate) async fn sweep_periodically(core: Arc<Core>, snapshotter: Arc<Snapshotter>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         // A cluster that has never taken a snapshot has nothing to collect.
         let latest = core.read_meta(records::latest).ok().flatten();
-        if !core.leads(PartitionId::META) || latest.is_none_or(|latest| latest.is_empty()) {
+        if latest.is_none_or(|latest| latest.is_empty()) || !is_coordinator(&core).await {
             continue;
         }
         match sweep_once(&core, &snapshotter).await {
@@ -59,7 +60,10 @@ pub async fn sweep_once(core: &Core, snapshotter: &Arc<Snapshotter>) -> Result<S
     };
     let retention = retention(core, snapshotter);
     let retired: BTreeSet<PartitionId> = core.map().retired_partitions().collect();
+    let owner = snapshotter.clone();
     let sweep = move |repository: Repository| async move {
+        // Retention keeps the highest numbers, which in another history are not this cluster's latest sets.
+        owner.check_lineage(&repository).await?;
         repository
             .with_retention(retention)
             .sweep_with_retired(&protected, &retired)

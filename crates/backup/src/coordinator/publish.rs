@@ -47,6 +47,16 @@ pub(super) fn early_intent_jobs(jobs: &[Job]) -> impl Iterator<Item = u64> {
     jobs.iter().filter(is_eligible).map(|job| job.id)
 }
 
+/// Returns the changes that fail the jobs whose sets are due, for a coordinator without a repository.
+pub(super) fn unpublishable(jobs: &[Job]) -> impl Iterator<Item = Finish> {
+    let due = jobs.iter().filter(|job| job.state() == JobState::Publishing);
+    due.map(|job| Finish {
+        job: job.id,
+        text: "no reachable controller has a repository; set snapshots.repository on all of them".to_owned(),
+        ..Finish::default()
+    })
+}
+
 /// Publishes the set of `job`. Returns the change to propose after success or a permanent failure.
 pub(super) async fn publish(core: Arc<Core>, snapshotter: Arc<Snapshotter>, job: u64) -> Finish {
     let failed = |text: String| Finish {

@@ -22,7 +22,7 @@ use super::describe;
 use super::describe::{JobDetails, Progress};
 use super::{Service, convert, refusal};
 use crate::quorum::without_quorum;
-use crate::snapshotter::{RepositoryFailure, job_span};
+use crate::snapshotter::{RepositoryFailure, has_new_repository_label, job_span};
 
 /// Changes within this window are sent as one update. The final update is sent immediately.
 const COALESCE_WINDOW: Duration = Duration::from_millis(100);
@@ -54,11 +54,6 @@ pub(super) async fn create(
 async fn begin(service: &Service, request: v1::CreateSnapshotRequest) -> Result<Begin, ServerError> {
     let core = service.core();
     let snapshotter = service.require_snapshotter()?;
-    let is_permanent = |failure: Option<RepositoryFailure>| failure.is_some_and(|failure| failure.permanent);
-    // Probe again before rejecting, in case an operator has just fixed the repository.
-    if is_permanent(snapshotter.last_failure()) && is_permanent(snapshotter.probe_repository().await) {
-        check_repository_usable(core).await?;
-    }
     // Slots may have moved, also to a new partition.
     core.read_map().await?;
     let space = match request.namespace.as_str() {
@@ -66,6 +61,14 @@ async fn begin(service: &Service, request: v1::CreateSnapshotRequest) -> Result<
         name => Some(core.find_key_space(name).await?),
     };
     let mut begin = convert::begin(request, space.as_ref(), &core.map())?;
+    let is_permanent = |failure: Option<RepositoryFailure>| failure.is_some_and(|failure| failure.permanent);
+    // Probe again before rejecting, in case an operator has just fixed the repository.
+    if !has_new_repository_label(&begin.labels)
+        && is_permanent(snapshotter.last_failure())
+        && is_permanent(snapshotter.probe_repository().await)
+    {
+        check_repository_usable(core).await?;
+    }
     add_read_indexes(core, &mut begin).await?;
     Ok(begin)
 }

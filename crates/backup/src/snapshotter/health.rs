@@ -45,6 +45,13 @@ pub(crate) async fn monitor_health(snapshotter: Arc<Snapshotter>) {
     let mut failures = 0;
     loop {
         ticker.tick().await;
+        // Only the meta partition tells whether a repository may be created.
+        if snapshotter
+            .core()
+            .is_some_and(|core| core.map().cluster.is_none())
+        {
+            continue;
+        }
         let before = std::mem::replace(&mut failures, snapshotter.failed_requests());
         let recent = probed_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL);
         if recent && failures == before && snapshotter.last_failure().is_none() {
@@ -78,7 +85,9 @@ impl Snapshotter {
         {
             return Err(error);
         }
-        self.repository().await
+        let repository = self.repository().await?;
+        self.check_lineage_for_job(&repository).await?;
+        Ok(repository)
     }
 
     /// Returns the failure found by the latest probe.
@@ -93,18 +102,15 @@ impl Snapshotter {
         relevant.map(|(_, count)| count).sum()
     }
 
-    /// Tests reads and writes. Returns a handle with the timeouts of a probe.
+    /// Tests reads, writes and the lineage. Returns a handle with the timeouts of a probe.
     async fn probe(&self) -> Result<Repository, Error> {
         let settings = with_timeout(&self.settings, PROBE_TIMEOUT_MS);
-        if self.store.is_none() && self.repository.initialized() {
-            // The repository existed before. If it is missing now, do not create a new one in its place: its
-            // disk may be unmounted.
-            Repository::open(&settings, self.cluster, &self.env).await?;
-        }
         // This also tests write access.
         let repository = self.prepare(&settings).await?;
         // Open the shared handle, so that the first snapshot does not have to.
         self.repository().await?;
+        let repository = repository.with_keys(self.keys().await?);
+        self.check_lineage(&repository).await?;
         Ok(repository)
     }
 
@@ -134,6 +140,16 @@ impl Snapshotter {
                 !error.cause.is_transient(),
             )),
         };
+        self.record_health(found);
+    }
+
+    /// Reports a permanent failure that was found outside a probe. The probes that follow notice when it has ended.
+    pub(super) fn record_unusable(&self, error: &Error) {
+        self.record_health(Some((describe_failure(&self.settings, error), true)));
+    }
+
+    /// `found` has the text of a failure, and whether that is permanent.
+    fn record_health(&self, found: Option<(String, bool)>) {
         let mut failure = self.last_failure.lock();
         match (found, failure.take()) {
             (None, None) => {}
@@ -212,7 +228,7 @@ mod tests {
             .probe_repository()
             .await
             .expect("the repository is missing");
-        assert!(failure.permanent && failure.text.ends_with("/here cannot be used: not found"));
+        assert!(failure.permanent && failure.text.contains("/here cannot be used: not found"));
         assert!(!path.exists(), "the probe recreated the repository");
         assert_eq!(
             snapshotter.probe_repository().await.expect("still missing").since,

@@ -78,9 +78,10 @@ impl Repository {
 
     /// Reads the records of all parts that have been uploaded, by component and shard.
     pub async fn backup_parts(&self, name: &BackupName) -> Result<Vec<BackupPart>, Error> {
-        let paths = self.list_flat(&name.data(self.cluster(), "parts")).await?;
+        let listed = self.list_flat(&name.data(self.cluster(), "parts")).await?;
         let read = |path| self.read_record("read backup part", Kind::BackupPart, path);
-        let reads = stream::iter(paths.iter().map(read).collect::<Vec<_>>());
+        let paths = listed.iter().map(|entry| &entry.path);
+        let reads = stream::iter(paths.map(read).collect::<Vec<_>>());
         let reads = reads.buffer_unordered(limits::SNAPSHOT_CONCURRENT_REQUESTS);
         let found: Vec<Option<BackupPart>> = reads.try_collect().await?;
         let mut parts: Vec<BackupPart> = found.into_iter().flatten().collect();

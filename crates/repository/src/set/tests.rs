@@ -92,6 +92,20 @@ async fn early_intent_is_used_only_if_it_matches() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn set_with_the_same_number_and_other_snapshots_is_not_adopted() {
+    let (repository, set) = setup().await;
+    let id = repository.publish_set(&set, None).await.unwrap();
+    let ids = repository.snapshot_ids(PARTITION).await.unwrap();
+    let other = SetManifest {
+        snapshots: vec![SetMember::new(&ids[0], 0)],
+        ..set
+    };
+    let error = repository.publish_set(&other, None).await.unwrap_err();
+    assert!(error.to_string().contains("another history"), "{error}");
+    assert_eq!(repository.newest_set().await.unwrap().id, Some(id));
+}
+
+#[tokio::test(start_paused = true)]
 async fn set_cannot_reference_condemned_or_deleted_snapshot() {
     for cause in [Cause::PendingDeletion, Cause::Missing] {
         let (repository, set) = setup().await;

@@ -37,6 +37,7 @@ mod hosts;
 mod identity;
 mod isolation;
 mod jobs;
+mod lineage;
 mod listings;
 mod log_sinks;
 mod membership;

@@ -24,6 +24,9 @@ pub struct Create {
     /// Label to store with the set; may be repeated
     #[arg(long, value_parser = label, value_name = "NAME=VALUE")]
     label: Vec<(String, String)>,
+    /// Publish the set although the repository lacks the cluster's earlier ones, as after a move to an empty one
+    #[arg(long, conflicts_with_all = ["partitions", "namespace"])]
+    new_repository: bool,
     /// Wait for the job to end and show the result of each partition
     #[arg(long)]
     wait: bool,
@@ -97,6 +100,10 @@ impl Create {
                         .with_hint("specify each label once"),
                 );
             }
+        }
+        if self.new_repository {
+            let (name, value) = backup::NEW_REPOSITORY_LABEL;
+            labels.insert(name.to_owned(), value.to_owned());
         }
         Ok(NewSnapshot {
             partitions,
@@ -351,6 +358,7 @@ mod tests {
                 namespace: None,
                 min_log_id: vec![minimum.parse().expect("an index")],
                 label: labels.iter().map(|text| label(text).expect("a label")).collect(),
+                new_repository: false,
                 wait: false,
             };
             create.request().map_err(|failure| failure.outcome())
