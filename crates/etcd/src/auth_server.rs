@@ -76,7 +76,9 @@ impl Service<http::Request<Body>> for AuthServer {
                 .to_owned(),
         };
         Box::pin(async move {
-            let mut grpc = Grpc::new(RawCodec).accept_compressed(CompressionEncoding::Gzip);
+            let mut grpc = Grpc::new(RawCodec)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .max_decoding_message_size(types::limits::MESSAGE_BYTES);
             Ok(grpc.unary(call, request).await)
         })
     }

@@ -1,5 +1,7 @@
 //! Validates requests before they reach the log, in the same order as etcd. Limits come from `types::limits`.
 
+mod encoded;
+
 use std::borrow::Cow;
 
 use etcd_client::proto::{
@@ -11,11 +13,16 @@ use prost::Message;
 use tonic::Status;
 use types::limits;
 
+pub use self::encoded::decode_txn;
+
 type CheckResult = Result<(), Status>;
 
 /// Checks the encoded size of a request.
 pub fn size(request: &impl Message) -> CheckResult {
-    let size_bytes = request.encoded_len();
+    size_of_encoded(request.encoded_len())
+}
+
+fn size_of_encoded(size_bytes: usize) -> CheckResult {
     if size_bytes > limits::REQUEST_BYTES {
         let detail = format!(
             "the request is {size_bytes} bytes; the limit is {} bytes",
@@ -78,8 +85,8 @@ pub fn txn(r: &PbTxnRequest) -> CheckResult {
     Ok(())
 }
 
-fn operations(r: &PbTxnRequest, allowed: usize, depth: usize) -> CheckResult {
-    let count = r.compare.len().max(r.success.len()).max(r.failure.len());
+/// Checks one level of a transaction, whose longest list has `count` items, against what the levels above have left.
+fn shape(count: usize, allowed: usize, depth: usize) -> CheckResult {
     if count > allowed {
         return Err(status::TOO_MANY_OPS.into());
     }
@@ -90,6 +97,12 @@ fn operations(r: &PbTxnRequest, allowed: usize, depth: usize) -> CheckResult {
         );
         return Err(status::TOO_MANY_OPS.status(&detail));
     }
+    Ok(())
+}
+
+fn operations(r: &PbTxnRequest, allowed: usize, depth: usize) -> CheckResult {
+    let count = r.compare.len().max(r.success.len()).max(r.failure.len());
+    shape(count, allowed, depth)?;
     for compare in &r.compare {
         key(&compare.key, &compare.range_end)?;
     }

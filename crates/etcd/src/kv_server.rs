@@ -1,29 +1,31 @@
-//! The gRPC server of etcd's `KV` service. It serves the two most frequent calls itself, and the others through the
+//! The gRPC server of etcd's `KV` service. It serves the three most frequent calls itself, and the others through the
 //! generated server.
 //!
 //! That one allocates two buffers of 8 KiB per call, and its messages own their bytes, so a range would copy every key
-//! and value once more.
+//! and value once more. It would also decode a transaction before its limits can be checked.
 
 use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::BufMut;
-use etcd_client::proto::{PbKvServer, PbKvService, PbPutResponse};
+use bytes::{Buf, BufMut};
+use etcd_client::proto::{
+    PbKvServer, PbKvService, PbPutRequest, PbPutResponse, PbRangeRequest, PbTxnRequest, PbTxnResponse,
+};
 use machine::query::EncodedRange;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tonic::body::Body;
-use tonic::codec::{BufferSettings, Codec, CompressionEncoding, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{Grpc, NamedService, UnaryService};
 use tonic::{Request, Response, Status};
-use tonic_prost::ProstDecoder;
 use types::limits::MESSAGE_BYTES;
 
-use crate::Etcd;
 use crate::kv::RangeReply;
+use crate::oversized::{self, Reworded};
+use crate::{Etcd, check};
 
 /// The initial size of a call's buffers. They grow to the size of a larger message in one step.
 const BUFFER_BYTES: usize = 512;
@@ -36,7 +38,7 @@ const KVS_TAG: u32 = 2;
 #[derive(Clone)]
 pub(crate) struct KvServer {
     etcd: Arc<Etcd>,
-    generated: PbKvServer<Etcd>,
+    generated: Reworded<PbKvServer<Etcd>>,
 }
 
 impl KvServer {
@@ -45,7 +47,10 @@ impl KvServer {
         let generated = PbKvServer::from_arc(etcd.clone())
             .accept_compressed(CompressionEncoding::Gzip)
             .max_decoding_message_size(MESSAGE_BYTES);
-        KvServer { etcd, generated }
+        KvServer {
+            etcd,
+            generated: Reworded(generated),
+        }
     }
 }
 
@@ -72,6 +77,9 @@ impl Service<http::Request<Body>> for KvServer {
             "/etcdserverpb.KV/Put" => {
                 Box::pin(async move { Ok(unary(Handler(|request| etcd.put(request)), request).await) })
             }
+            "/etcdserverpb.KV/Txn" => {
+                Box::pin(async move { Ok(unary(Handler(|request| etcd.txn(request)), request).await) })
+            }
             _ => self.generated.call(request),
         }
     }
@@ -79,13 +87,13 @@ impl Service<http::Request<Body>> for KvServer {
 
 async fn unary<Q, S>(handler: S, request: http::Request<Body>) -> http::Response<Body>
 where
-    Q: Message + Default + 'static,
+    Q: Decode,
     S: UnaryService<Q, Response: Reply>,
 {
     let mut grpc = Grpc::new(SmallBuffers(PhantomData))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES);
-    grpc.unary(handler, request).await
+    oversized::reword(grpc.unary(handler, request).await)
 }
 
 /// Makes a function a [`UnaryService`].
@@ -104,6 +112,23 @@ where
     }
 }
 
+/// A request message.
+trait Decode: Message + Default + 'static {
+    fn read(from: &mut DecodeBuf<'_>) -> Result<Self, Status> {
+        Self::decode(from).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+impl Decode for PbRangeRequest {}
+
+impl Decode for PbPutRequest {}
+
+impl Decode for PbTxnRequest {
+    fn read(from: &mut DecodeBuf<'_>) -> Result<Self, Status> {
+        check::decode_txn(from.copy_to_bytes(from.remaining()))
+    }
+}
+
 /// A response message.
 trait Reply: Send + 'static {
     fn size_bytes(&self) -> usize;
@@ -111,6 +136,16 @@ trait Reply: Send + 'static {
 }
 
 impl Reply for PbPutResponse {
+    fn size_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn write(&self, out: &mut impl BufMut) {
+        self.encode_raw(out);
+    }
+}
+
+impl Reply for PbTxnResponse {
     fn size_bytes(&self) -> usize {
         self.encoded_len()
     }
@@ -162,18 +197,31 @@ fn buffer_settings() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, 32 << 10)
 }
 
-impl<Q: Message + Default + 'static, A: Reply> Codec for SmallBuffers<Q, A> {
+impl<Q: Decode, A: Reply> Codec for SmallBuffers<Q, A> {
     type Encode = A;
     type Decode = Q;
     type Encoder = Self;
-    type Decoder = ProstDecoder<Q>;
+    type Decoder = Self;
 
     fn encoder(&mut self) -> Self {
         SmallBuffers(PhantomData)
     }
 
-    fn decoder(&mut self) -> ProstDecoder<Q> {
-        ProstDecoder::new(buffer_settings())
+    fn decoder(&mut self) -> Self {
+        SmallBuffers(PhantomData)
+    }
+}
+
+impl<Q: Decode, A> Decoder for SmallBuffers<Q, A> {
+    type Item = Q;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Q>, Status> {
+        Q::read(from).map(Some)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
     }
 }
 

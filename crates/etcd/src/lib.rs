@@ -18,6 +18,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
+mod oversized;
 mod range_stream;
 mod renewals;
 mod session;
@@ -75,7 +76,8 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
     macro_rules! serve {
         ($($server:ident),*) => {$(
             let server = $server::new(etcd.clone()).accept_compressed(CompressionEncoding::Gzip);
-            registry.grpc(server.max_decoding_message_size(types::limits::MESSAGE_BYTES));
+            let server = server.max_decoding_message_size(types::limits::MESSAGE_BYTES);
+            registry.grpc(oversized::Reworded(server));
         )*};
     }
     serve!(
@@ -90,7 +92,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) {
         blocking: registry.core.env().blocking,
     });
     registry.grpc(watch_server::WatchServer::new(etcd.clone()));
-    registry.grpc(auth_server::AuthServer(etcd.clone()));
+    registry.grpc(oversized::Reworded(auth_server::AuthServer(etcd.clone())));
     registry.client_http(gateway::router(registry.core.env().blocking));
     registry.client_http(health::router(etcd));
     registry.hooks(Arc::new(alarm::AlarmProblems(Arc::downgrade(registry.core))));

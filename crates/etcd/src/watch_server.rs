@@ -115,7 +115,9 @@ impl Service<http::Request<Body>> for WatchServer {
         }
         let service = self.clone();
         Box::pin(async move {
-            let mut grpc = Grpc::new(FrameCodec).accept_compressed(CompressionEncoding::Gzip);
+            let mut grpc = Grpc::new(FrameCodec)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .max_decoding_message_size(types::limits::MESSAGE_BYTES);
             Ok(grpc.streaming(service, request).await)
         })
     }

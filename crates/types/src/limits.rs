@@ -3,9 +3,8 @@
 
 /// Maximum size of a client request, in bytes.
 pub const REQUEST_BYTES: usize = 1536 * 1024;
-/// Maximum size of a gRPC message that the server decodes, in bytes. A request larger than [`REQUEST_BYTES`]
-/// gets etcd's "request is too large" error; one larger than this gets a transport error.
-pub const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum size of a message of etcd's API that the server receives, in bytes. A larger one is refused unread.
+pub const MESSAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum size of a key, in bytes.
 pub const KEY_BYTES: usize = 16 * 1024;
 /// Maximum number of operations in one branch of a transaction. As in etcd, the operations of the enclosing
@@ -102,6 +101,8 @@ pub const LEASE_TTL_MIN_S: i64 = 2;
 pub const STREAMS_PER_CONNECTION: u32 = 4096;
 /// Maximum size of one JSON request to the etcd gateway, in bytes.
 pub const GATEWAY_REQUEST_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of fields and list items in one JSON request to the etcd gateway.
+pub const GATEWAY_REQUEST_VALUES: usize = 65_536;
 /// Maximum length of a client-supplied request id, in bytes. A longer id is replaced by a generated one.
 pub const REQUEST_ID_BYTES: usize = 64;
 /// Maximum number of failed requests that a node logs per second. Further failures are only counted.

@@ -10,7 +10,7 @@ use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
 use tonic::Status;
-use types::limits::{GATEWAY_REQUEST_BYTES, TXN_DEPTH};
+use types::limits::{GATEWAY_REQUEST_BYTES, GATEWAY_REQUEST_VALUES, TXN_DEPTH};
 
 /// Maximum nesting of a request, which bounds the recursion of its conversion. Each level of a transaction
 /// takes three.
@@ -99,13 +99,15 @@ pub(super) fn objects(body: Body) -> BoxStream<'static, Result<Bytes, Status>> {
 }
 
 /// Finds where each object ends, looking at every byte once. Parsing the buffer again after each chunk would
-/// take quadratic time.
+/// take quadratic time. It also enforces the limits, since a parsed value takes up to a hundred times its text.
 #[derive(Default)]
 struct Splitter {
     buffer: BytesMut,
     /// Length of the prefix of `buffer` that the other fields describe.
     scanned: usize,
     depth: usize,
+    /// Number of fields and list items so far. An empty object or list counts as having one.
+    values: usize,
     in_string: bool,
     escaped: bool,
 }
@@ -130,9 +132,19 @@ impl Splitter {
                     let text = format!("the request is nested more than {MAX_DEPTH} levels deep");
                     return Err(Status::invalid_argument(text));
                 }
-                b'{' | b'[' => self.depth += 1,
+                b'{' | b'[' | b',' if self.values == GATEWAY_REQUEST_VALUES => {
+                    let detail =
+                        format!("a JSON request has at most {GATEWAY_REQUEST_VALUES} fields and list items");
+                    return Err(status::TOO_MANY_OPS.status(&detail));
+                }
+                b'{' | b'[' => {
+                    self.depth += 1;
+                    self.values += 1;
+                }
+                b',' => self.values += 1,
                 b'}' | b']' if self.depth == 1 => {
                     self.depth = 0;
+                    self.values = 0;
                     return Ok(Some(
                         self.buffer.split_to(std::mem::take(&mut self.scanned)).freeze(),
                     ));
@@ -172,12 +184,14 @@ mod tests {
     async fn malformed_and_oversized_requests_are_errors() {
         let deep = format!("{{\"a\":{}", "[".repeat(MAX_DEPTH));
         let large = format!("{{{}}}", " ".repeat(GATEWAY_REQUEST_BYTES));
+        let many = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(GATEWAY_REQUEST_VALUES));
         for (text, expected) in [
             ("{", "ends inside"),
             ("[]", "JSON object"),
             ("{}}", "JSON object"),
             (&deep, "nested"),
             (&large, "too large"),
+            (&many, "too many operations"),
         ] {
             let error = split(text.as_bytes(), 4096).await.unwrap_err();
             assert!(error.message().contains(expected), "{error}");
