@@ -205,6 +205,13 @@ pub fn not_ready_reasons(core: &Core) -> Vec<String> {
             format_ids(&leaderless)
         ));
     }
+    let unreachable = core.leaders().unreachable();
+    if !unreachable.is_empty() {
+        reasons.push(format!(
+            "the leader is unreachable for partitions {}",
+            format_ids(&unreachable)
+        ));
+    }
     let without_quorum: Vec<u32> = core
         .led_here()
         .iter()

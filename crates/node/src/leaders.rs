@@ -3,7 +3,7 @@
 //! A serving local replica is the authoritative source. Without one, the cache relies on responses from
 //! leaders and on the hints in rejections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -27,6 +27,7 @@ pub struct Leaders {
     reported: RwLock<BTreeMap<PartitionId, Leader>>,
     /// Outlives the other two, which are evicted with the local replica.
     highest_terms: RwLock<BTreeMap<PartitionId, u64>>,
+    unreachable: RwLock<BTreeSet<u32>>,
     changes: watch::Sender<u64>,
 }
 
@@ -36,6 +37,7 @@ impl Default for Leaders {
             known: RwLock::default(),
             reported: RwLock::default(),
             highest_terms: RwLock::default(),
+            unreachable: RwLock::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -127,6 +129,15 @@ impl Leaders {
         self.reported.write().remove(&partition);
         drop(known);
         self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// The ids of the partitions whose leader this node has not been able to reach for a while.
+    pub(crate) fn unreachable(&self) -> Vec<u32> {
+        self.unreachable.read().iter().copied().collect()
+    }
+
+    pub(crate) fn set_unreachable(&self, partitions: BTreeSet<u32>) {
+        *self.unreachable.write() = partitions;
     }
 
     /// Subscribes to leader changes. Hints do not trigger a notification.

@@ -41,6 +41,7 @@ mod middleware;
 mod peer_handler;
 mod peers;
 mod ports;
+mod reachability;
 mod read_batch;
 pub mod reads;
 mod recent_writes;

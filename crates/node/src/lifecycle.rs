@@ -295,6 +295,8 @@ fn spawn_kernel_tasks(
         let removal = stores::remove_when_replaced(core.clone(), host.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(removal));
     }
+    let reachability = crate::reachability::run(core.clone(), config.raft.election_max_ms);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(reachability));
     let fork_guard = fork_guard::run(core.clone(), data.clone());
     tasks.spawn(stop.clone().run_until_cancelled_owned(fork_guard));
     let locate = locate::run(core.clone(), config.cluster.join.clone());

@@ -135,6 +135,19 @@ impl Network {
         ))
     }
 
+    /// Cuts the link between two hosts, or mends it. Both still reach all others.
+    pub fn set_link(&self, hosts: [u16; 2], is_up: bool) -> Result<()> {
+        let verb = if is_up { "del" } else { "add" };
+        for (from, to) in [(hosts[0], hosts[1]), (hosts[1], hosts[0])] {
+            ip(&format!(
+                "-n {} route {verb} blackhole {}",
+                self.namespace(from),
+                self.address(to)
+            ))?;
+        }
+        Ok(())
+    }
+
     /// Reconnects a partitioned host.
     pub fn heal(&self, host: u16) -> Result<()> {
         ip(&format!(
