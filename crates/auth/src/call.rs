@@ -97,7 +97,7 @@ impl Arrival {
     fn evaluate(&self, authorizer: &Authorizer, policy: Arc<Policy>) -> Arc<Grants> {
         let store = authorizer.store();
         let bearer = self.bearer.as_ref();
-        let wall_ms = store.core().env().clock.wall_ms();
+        let wall_ms = store.core().raft().time_ms();
         let principal = principal::authenticate(&policy, &self.client, bearer, wall_ms);
         Arc::new(Grants::new(
             policy,
@@ -187,7 +187,7 @@ impl Call {
         let mut state = self.state.lock();
         let policy = store.policy();
         let has_expired = state.grants.principal.as_ref().is_ok_and(|principal| {
-            principal.expires_wall_ms != 0 && principal.has_expired(store.core().env().clock.wall_ms())
+            principal.expires_wall_ms != 0 && principal.has_expired(store.core().raft().time_ms())
         });
         if has_expired || !Arc::ptr_eq(&policy, &state.grants.policy) {
             let new = self.arrival.evaluate(&self.authorizer, policy);

@@ -34,10 +34,10 @@ pub use self::host::{HostKeys, HostRole};
 pub use self::issuer::Issuer;
 pub use self::tracker::poll_interval;
 pub(crate) use self::tracker::{CertificateHooks, Tracker};
-use crate::Authorizer;
 use crate::policy::Policy;
 use crate::records::{Changes, Class, JoinToken};
 use crate::service::{check_name, generate_token};
+use crate::{Authorizer, Now};
 
 const JOIN_TOKEN_PREFIX: &str = "hfj_";
 const DEFAULT_JOIN_TTL_MS: u64 = 3_600_000;
@@ -143,7 +143,7 @@ impl CertificatesService {
         let found = policy.join_tokens.get(&token_id(token));
         let refusal = match found.filter(|found| blake3::hash(secret.as_bytes()) == found.hash[..]) {
             None => "is unknown, expired or revoked",
-            Some(found) if found.expires_wall_ms <= self.core().env().clock.wall_ms() => "has expired",
+            Some(found) if found.expires_wall_ms <= self.core().raft().time_ms() => "has expired",
             Some(found) if found.cluster != self.core().cluster_id().0 => "is older than a restore",
             Some(found) => return Ok(found),
         };
@@ -161,10 +161,10 @@ impl CertificatesService {
             .files()
             .ok_or_else(|| Status::failed_precondition("this controller does not use TLS"))?;
         let (id, secret) = generate_token(core.env(), JOIN_TOKEN_PREFIX);
-        let now_ms = core.env().clock.wall_ms();
+        let now = Now::of(core);
         let token = JoinToken {
             hash: blake3::hash(secret.as_bytes()).as_bytes().to_vec(),
-            expires_wall_ms: now_ms + if ttl_ms == 0 { DEFAULT_JOIN_TTL_MS } else { ttl_ms },
+            expires_wall_ms: now.ms + if ttl_ms == 0 { DEFAULT_JOIN_TTL_MS } else { ttl_ms },
             cluster: core.cluster_id().0,
             ..token
         };
@@ -174,7 +174,7 @@ impl CertificatesService {
                 .policy
                 .join_tokens
                 .iter()
-                .filter(|(_, old)| old.expires_wall_ms < now_ms);
+                .filter(|(_, old)| now.is_surely_after(old.expires_wall_ms));
             let changes = expired
                 .map(|(id, _)| Class::JoinToken.key(0, id))
                 .fold(Changes::default(), Changes::with_delete);
@@ -244,7 +244,7 @@ impl CertificatesService {
         let issuer = self.required_issuer().await?;
         let family = token_family(&request.token).unwrap_or(0);
         let id = &token_id(&request.token);
-        let env = self.core().env();
+        let core = self.core();
         let find = |policy: &Policy| {
             let token = self.find_token(policy, &request.token)?;
             if !token.used_by.is_empty() && token.used_by != key.bytes() {
@@ -265,7 +265,8 @@ impl CertificatesService {
                 ..find(policy)?
             };
             let certificate = with_subject(&token, |subject| {
-                issuer.issue(subject, &key, family, env.rng.next_u64())
+                let now_ms = core.raft().time_ms();
+                issuer.issue(subject, &key, family, now_ms, core.env().rng.next_u64())
             })?;
             Ok((
                 Changes::default().with_put(Class::JoinToken.key(0, id), &token),
@@ -378,15 +379,15 @@ impl v1::certificates_server::Certificates for CertificatesService {
             .tls()
             .files()
             .ok_or_else(|| Status::failed_precondition("this controller does not use TLS"))?;
-        let now_ms = core.env().clock.wall_ms();
-        let old = files.verify_client_pem(&request.certificate, now_ms);
+        let now = Now::of(core);
+        let old = files.verify_client_pem(&request.certificate, now.ms);
         let old = old.map_err(|error| Status::unauthenticated(error.to_string()))?;
         if !key.is_key_of(&request.certificate) {
             return Err(Status::unauthenticated(
                 "the request is not signed with the certificate's key",
             ));
         }
-        if old.not_after_ms.saturating_add(GRACE_MS) < now_ms {
+        if old.not_after_ms.saturating_add(GRACE_MS) < now.ms {
             return Err(Status::unauthenticated(
                 "the certificate expired more than 7 days ago; join again",
             ));
@@ -401,9 +402,9 @@ impl v1::certificates_server::Certificates for CertificatesService {
             }));
         };
         let mut certificate = String::new();
-        if issuer.is_due(&old, now_ms) {
+        if issuer.is_due(&old, now) {
             self.check_renewal(&old, is_controller).await?;
-            let renewed = issuer.renew(&old, &key, core.env().rng.next_u64());
+            let renewed = issuer.renew(&old, &key, now, core.env().rng.next_u64());
             certificate = renewed.map_err(|error| Status::failed_precondition(error.to_string()))?;
             tracing::info!(
                 name = old.common_name,

@@ -30,6 +30,7 @@ mod rules;
 pub mod secrets;
 mod service;
 mod store;
+mod time;
 
 use std::sync::Arc;
 
@@ -52,6 +53,7 @@ use self::rate_limit::NamespaceLimiter;
 pub use self::rules::{Method, methods};
 pub use self::service::check_name;
 pub use self::store::Store;
+pub use self::time::Now;
 
 /// Maximum size of a request of this crate's services.
 const MAX_REQUEST_BYTES: usize = 256 * 1024;

@@ -11,6 +11,7 @@ use proto::v1;
 use tonic::{Request, Response, Status};
 
 pub use self::changes::check_name;
+use crate::Now;
 use crate::call::current;
 use crate::grants::{Grants, Requirement};
 use crate::permission::{Permission, Resource, Verb, namespace_or_default};
@@ -168,7 +169,7 @@ impl v1::access_server::Access for AccessService {
             .map(|(name, role)| api_role(name, role))
             .collect();
         roles.sort_by_key(|role| !role.builtin);
-        let now_ms = store.core().env().clock.wall_ms();
+        let now_ms = store.core().raft().time_ms();
         let live = policy
             .tokens
             .values()
@@ -214,7 +215,7 @@ impl v1::access_server::Access for AccessService {
         &self,
         request: Request<v1::DeleteAccessRoleRequest>,
     ) -> RpcResult<v1::AccessResponse> {
-        let now_ms = current()?.authorizer().store().core().env().clock.wall_ms();
+        let now_ms = current()?.authorizer().store().core().raft().time_ms();
         change(|grants| changes::delete_role(&grants.policy, &request.get_ref().name, now_ms)).await
     }
 
@@ -234,19 +235,21 @@ impl v1::access_server::Access for AccessService {
     ) -> RpcResult<v1::CreateTokenResponse> {
         let call = current()?;
         let request = request.into_inner();
-        let env = call.authorizer().store().core().env();
-        let (id, secret) = generate_token(env, TOKEN_PREFIX);
-        let now_ms = env.clock.wall_ms();
+        let core = call.authorizer().store().core();
+        let (id, secret) = generate_token(core.env(), TOKEN_PREFIX);
+        let now = Now::of(core);
         let ttl_ms = request.ttl_ms;
         let token = Token {
             name: request.name.clone(),
             hash: blake3::hash(secret.as_bytes()).as_bytes().to_vec(),
-            created_wall_ms: now_ms,
-            expires_wall_ms: now_ms.saturating_add(if ttl_ms == 0 { DEFAULT_TOKEN_TTL_MS } else { ttl_ms }),
+            created_wall_ms: now.ms,
+            expires_wall_ms: now
+                .ms
+                .saturating_add(if ttl_ms == 0 { DEFAULT_TOKEN_TTL_MS } else { ttl_ms }),
             created_by: request::principal(),
             roles: Vec::new(),
         };
-        change(|grants| changes::create_token(&grants.policy, &request, &id, &token)).await?;
+        change(|grants| changes::create_token(&grants.policy, &request, &id, &token, now)).await?;
         let token = Some(api_token(&id, &token));
         Ok(Response::new(v1::CreateTokenResponse { token, secret }))
     }

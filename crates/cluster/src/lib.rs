@@ -7,6 +7,7 @@
 //! restart.
 
 mod balancer;
+mod clocks;
 mod consistency;
 mod diagnostics;
 mod doubts;

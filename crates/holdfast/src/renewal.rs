@@ -4,6 +4,7 @@
 //! after an operator's change. A failure is retried at the next poll, and leaves the files as they are.
 
 use crate::context::Context;
+use auth::Now;
 use auth::certificates::{Issuer, poll_interval};
 use env::Env;
 use holdfast_client::{Client, Credentials, ErrorKind, Options, read_endpoints, v1};
@@ -31,12 +32,18 @@ pub struct Renewal {
     cert: PathBuf,
     key: PathBuf,
     endpoints: Box<dyn Fn() -> Vec<String> + Send + Sync>,
-    /// The settings of a controller that has the issuing key.
-    issuing: Option<TlsConfig>,
+    /// Set for a controller that has the issuing key.
+    issuing: Option<Issuing>,
     /// The index of the endpoint to ask first.
     first: usize,
     /// The file in which it keeps the client addresses of the controllers.
     controllers_file: Option<PathBuf>,
+}
+
+/// What a controller needs to renew its own certificate.
+struct Issuing {
+    config: TlsConfig,
+    now: Box<dyn Fn() -> Now + Send + Sync>,
 }
 
 /// The flag of the daemons that can follow the set of controllers.
@@ -137,18 +144,24 @@ impl Renewal {
         tokio::spawn(renewal.run());
     }
 
-    /// The renewal of a controller, if it uses TLS. `endpoints` returns the client addresses of the others.
+    /// The renewal of a controller, if it uses TLS. `endpoints` returns the client addresses of the others, and `now`
+    /// the time by which it renews with its own issuing key.
     pub fn of_controller(
         config: &TlsConfig,
         endpoints: impl Fn() -> Vec<String> + Send + Sync + 'static,
+        now: impl Fn() -> Now + Send + Sync + 'static,
     ) -> Option<Renewal> {
+        let issuing = Issuing {
+            config: config.clone(),
+            now: Box::new(now),
+        };
         Some(Renewal {
             ca: config.ca.clone(),
             cert: config.cert.clone()?,
             key: config.key.clone()?,
             endpoints: Box::new(endpoints),
             controllers_file: None,
-            issuing: config.ca_key.is_some().then(|| config.clone()),
+            issuing: config.ca_key.is_some().then_some(issuing),
             first: 0,
         })
     }
@@ -186,7 +199,7 @@ impl Renewal {
             signing_request: pki::Key::from_pem(&holdfast_file::read(&self.key)?)?.request()?,
         };
         let renewed = match &self.issuing {
-            Some(config) => issue_locally(config, &current, &request)?,
+            Some(issuing) => issue_locally(&issuing.config, (issuing.now)(), &current, &request)?,
             None => self.ask(&current, &request).await?,
         };
         if renewed.is_empty() {
@@ -268,17 +281,17 @@ impl Renewal {
 
 fn issue_locally(
     config: &TlsConfig,
+    now: Now,
     current: &Certificate,
     request: &v1::RenewCertificateRequest,
 ) -> Outcome<String> {
     let Some(files) = config.load()? else {
         return Ok(String::new());
     };
-    let env = Env::production();
-    let issuer = Issuer::load(config, &files)?.filter(|issuer| issuer.is_due(current, env.clock.wall_ms()));
+    let issuer = Issuer::load(config, &files)?.filter(|issuer| issuer.is_due(current, now));
     let Some(issuer) = issuer else {
         return Ok(String::new());
     };
     let key = pki::ProvenKey::from_request(&request.signing_request)?;
-    Ok(issuer.renew(current, &key, env.rng.next_u64())?)
+    Ok(issuer.renew(current, &key, now, Env::production().rng.next_u64())?)
 }

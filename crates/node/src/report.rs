@@ -95,7 +95,7 @@ impl Core {
             ..NodeReport::default()
         };
         self.replica_health().report(&mut report);
-        self.tls().report(&mut report);
+        self.tls().report(&mut report, self.raft().time_ms());
         self.hooks().for_each(|hooks| hooks.report(&mut report));
         report
     }

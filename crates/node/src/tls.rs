@@ -298,18 +298,17 @@ impl NodeTls {
         both.filter_map(|(name, certificate)| Some((name, certificate?)))
     }
 
-    /// Fills in the TLS fields of this node's status report.
-    pub(crate) fn report(&self, report: &mut NodeReport) {
+    /// Fills in the TLS fields of this node's status report. `time_ms` is the cluster's time.
+    pub(crate) fn report(&self, report: &mut NodeReport, time_ms: u64) {
         report.peer_requires_tls = self.mode(Port::Peer) >= TlsMode::Require;
         let Some(files) = &self.files else { return };
         let expiries = self
             .certificates()
             .map(|(_, certificate)| certificate.not_after_ms);
         report.certificate_expires_wall_ms = expiries.min().unwrap_or(0);
-        let wall_ms = self.env.clock.wall_ms();
         let expiring = self
             .certificates()
-            .filter_map(|(_, certificate)| expiry_problem(&certificate, wall_ms));
+            .filter_map(|(_, certificate)| expiry_problem(&certificate, time_ms));
         let unusable = files
             .reload_error()
             .map(|error| format!("failed to reload the TLS files: {error}"));

@@ -97,9 +97,15 @@ impl Validity {
     )]
     pub fn from_now(lifetime: Duration) -> Validity {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Validity::from_time(now.as_millis() as u64, lifetime)
+    }
+
+    /// Like [`Validity::from_now`], at a time in milliseconds since the Unix epoch.
+    pub fn from_time(now_ms: u64, lifetime: Duration) -> Validity {
+        let end = Duration::from_millis(now_ms).saturating_add(lifetime);
         Validity {
-            not_before_ms: (now.as_millis() as u64).saturating_sub(CLOCK_SKEW_MS),
-            not_after_ms: now.saturating_add(lifetime).as_millis().min(LAST_MS.into()) as u64,
+            not_before_ms: now_ms.saturating_sub(CLOCK_SKEW_MS),
+            not_after_ms: end.as_millis().min(LAST_MS.into()) as u64,
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod stop;
 mod tasks;
+mod time;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -165,11 +166,6 @@ impl Node {
     /// This node's id.
     pub fn node_id(&self) -> NodeId {
         self.config.node
-    }
-
-    /// The cluster's time, in Unix milliseconds. No entry that depends on this node's later messages has a lower one.
-    pub fn time_ms(&self) -> u64 {
-        self.network.peers.clock().now_ms()
     }
 
     /// The monitor of this node's log append latency.

@@ -38,7 +38,7 @@ mod service;
 mod stream;
 mod transport;
 
-pub use cluster_clock::ClusterClock;
+pub use cluster_clock::{ClusterClock, WitnessedTime};
 pub use counters::PeersStats;
 pub use detector::{DeadEvidence, FailureDetector, PeerState, PeerStatus};
 pub use frames::{frame, reply_frame};

@@ -272,13 +272,18 @@ impl Tls {
     }
 
     /// Verifies a client's chain in PEM as it would have been verified at a time, in milliseconds since the Unix epoch, or at
-    /// its expiry if that is earlier. Returns the client's certificate.
+    /// its expiry if that is earlier. One that a controller has dated into the future is verified at its start. Returns the
+    /// client's certificate.
     pub fn verify_client_pem(&self, pem: &str, wall_ms: u64) -> io::Result<Certificate> {
         let (chain, mut parsed) =
             files::certificates("the certificate".as_ref(), pem.as_bytes()).map_err(io::Error::other)?;
         let (leaf, intermediates) = split(&chain)?;
         let certificate = parsed.swap_remove(0);
-        let time = UnixTime::since_unix_epoch(Duration::from_millis(wall_ms.min(certificate.not_after_ms)));
+        let mut time_ms = wall_ms.min(certificate.not_after_ms);
+        if certificate.is_issued_by_controller() {
+            time_ms = time_ms.max(certificate.not_before_ms);
+        }
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(time_ms));
         let verified = self
             .current()
             .client_verifier()?

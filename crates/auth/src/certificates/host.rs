@@ -98,7 +98,12 @@ impl HostKeys {
     }
 
     /// Issues a certificate for each role. Their family follows from the keys, so repeating a join cannot escape a revocation.
-    pub fn certify(&self, issuer: &Issuer, env: &env::Env) -> Result<Vec<(String, String)>, pki::Error> {
+    pub fn certify(
+        &self,
+        issuer: &Issuer,
+        env: &env::Env,
+        now_ms: u64,
+    ) -> Result<Vec<(String, String)>, pki::Error> {
         let family = u64::from_be_bytes(std::array::from_fn(|index| self.hash().as_bytes()[index]));
         let address = self.address.to_string();
         // No host or person can have this name.
@@ -117,7 +122,7 @@ impl HostKeys {
             };
             Ok((
                 role.to_string(),
-                issuer.issue(subject, key, family, env.rng.next_u64())?,
+                issuer.issue(subject, key, family, now_ms, env.rng.next_u64())?,
             ))
         };
         self.keys.iter().map(certify).collect()
@@ -251,9 +256,11 @@ impl CertificatesService {
     fn check_unused(&self, policy: &Policy, name: &str, hash: &[u8]) -> Result<(), Status> {
         let core = self.core();
         let map = core.map();
+        let now_ms = core.raft().time_ms();
         let grants = policy
             .join_tokens
             .values()
+            .filter(|token| token.expires_wall_ms > now_ms)
             .filter_map(|token| token.host.as_ref());
         let holder = if map.members().any(|node| node.name == name)
             || map.hosts.iter().any(|host| host.name == name)
@@ -275,15 +282,11 @@ impl CertificatesService {
     }
 
     fn certify_host(&self, issuer: &Issuer, host: &HostKeys) -> Result<Vec<(String, String)>, Status> {
-        let env = self.core().env();
-        let certificates = host.certify(issuer, env).map_err(invalid)?;
+        let now_ms = self.core().raft().time_ms();
+        let certificates = host.certify(issuer, self.core().env(), now_ms).map_err(invalid)?;
         let first = certificates.first().zip(self.core().tls().files());
         let ((_, pem), files) = first.ok_or_else(|| invalid("a host needs a role"))?;
-        self.check_not_revoked(
-            &files
-                .verify_client_pem(pem, env.clock.wall_ms())
-                .map_err(invalid)?,
-        )?;
+        self.check_not_revoked(&files.verify_client_pem(pem, now_ms).map_err(invalid)?)?;
         Ok(certificates)
     }
 

@@ -157,7 +157,7 @@ impl Hooks for CertificateHooks {
     }
 
     fn problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
-        let wall_ms = self.core.upgrade().map_or(0, |core| core.env().clock.wall_ms());
+        let wall_ms = self.core.upgrade().map_or(0, |core| core.raft().time_ms());
         let certificates = node::report::certificates(reports).into_iter();
         // Each node reports the expiry of its own.
         let of_clients = certificates.filter(|certificate| certificate.kind != CONTROLLER);

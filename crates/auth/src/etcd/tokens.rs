@@ -151,11 +151,7 @@ impl Tokens {
             });
             publish.await?;
         }
-        let expires_ms = core
-            .env()
-            .clock
-            .wall_ms()
-            .saturating_add(store.config().token_ttl_ms);
+        let expires_ms = core.raft().time_ms().saturating_add(store.config().token_ttl_ms);
         let signed = key.sign(&Claims {
             sub: claims.user,
             aud: core.cluster_id().to_string(),
@@ -180,7 +176,7 @@ impl Tokens {
         }
         let key_id = jsonwebtoken::decode_header(token).ok()?.kid?;
         let cluster = core.cluster_id().to_string();
-        let wall_ms = core.env().clock.wall_ms();
+        let wall_ms = core.raft().time_ms();
         let claims = decode(token, &public_key(store, &key_id)?, &cluster, wall_ms)?;
         // The gate catches up before it denies, so a client never meets an older policy than at its login.
         if claims.revision > store.policy().revision {

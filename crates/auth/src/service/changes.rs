@@ -4,6 +4,7 @@ use proto::v1;
 use tonic::Status;
 use types::limits;
 
+use crate::Now;
 use crate::grants::Grants;
 use crate::permission::{Permission, Resource, Verb};
 use crate::policy::{Policy, builtin_bindings, builtin_roles};
@@ -221,6 +222,7 @@ pub(super) fn create_token(
     request: &v1::CreateTokenRequest,
     id: &str,
     token: &Token,
+    now: Now,
 ) -> Decision {
     check_name("token", &request.name)?;
     if request.ttl_ms > limits::TOKEN_TTL_MS {
@@ -255,12 +257,9 @@ pub(super) fn create_token(
         changes = move_roles_to_tokens(policy, &token.name);
         roles.push(binding);
     }
-    let cutoff = token.created_wall_ms.saturating_sub(EXPIRED_TOKEN_RETENTION_MS);
-    for (old_id, old) in policy
-        .tokens
-        .iter()
-        .filter(|(_, old)| old.expires_wall_ms < cutoff)
-    {
+    for (old_id, old) in policy.tokens.iter().filter(|(_, old)| {
+        now.is_surely_after(old.expires_wall_ms.saturating_add(EXPIRED_TOKEN_RETENTION_MS))
+    }) {
         // A token whose name has bindings stays, as evidence of whose they may be.
         if implicit_bindings(policy, &old.name).next().is_none() {
             changes.delete.push(Class::Token.key(0, old_id));

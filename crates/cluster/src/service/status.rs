@@ -55,6 +55,7 @@ pub(super) async fn status(core: &Core) -> v1::StatusResponse {
     notices.extend(core.hooks().flat_map(|hooks| hooks.notices(&reports)));
     let mut problems = problems(&map, &reports, &observed_state, with_leader, under_replicated);
     problems.extend(doubts.problems());
+    problems.extend(crate::clocks::problems(core, &reports));
     problems.extend(core.hooks().flat_map(|hooks| hooks.problems(&reports)));
     let expiries = reports.values().map(|report| report.certificate_expires_wall_ms);
     v1::StatusResponse {

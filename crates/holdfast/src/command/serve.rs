@@ -5,6 +5,7 @@ use crate::config::{Overrides, load};
 use crate::failure::{Failure, Result};
 use crate::renewal::Renewal;
 use crate::{logging, process};
+use auth::Now;
 use env::{Env, Resources};
 use machine::record::meta::NodeState;
 use server::config::{Config, Sizing};
@@ -124,21 +125,26 @@ fn presumed_endpoints(config: &Config) -> Vec<String> {
     hosts.map(|(host, _)| format!("{host}:{port}")).collect()
 }
 
+/// The time of a controller that cannot compare clocks with its peers yet.
+fn local_time() -> Now {
+    Now::unconfirmed(super::now_ms())
+}
+
 async fn until_stopped(config: Config) -> Result {
     let mut signals = Signals::new()?;
     // The drain timeout applies separately to leader transfers, in-flight requests and stopping Raft groups.
     let limit = 3 * Duration::from_millis(config.limits.drain_timeout_ms) + STOP_GRACE;
     let tls = config.tls.clone();
     // After a long stop, the certificate may have expired.
-    if let Some(mut renewal) = Renewal::of_controller(&tls, Vec::new)
+    if let Some(mut renewal) = Renewal::of_controller(&tls, Vec::new, local_time)
         && let Err(error) = renewal.poll().await
     {
         tracing::warn!(%error, "failed to renew the certificate");
     }
     // A node without a cluster map must renew an expired certificate before it can join.
     let presumed = presumed_endpoints(&config);
-    let joining =
-        Renewal::of_controller(&tls, move || presumed.clone()).map(|renewal| tokio::spawn(renewal.run()));
+    let joining = Renewal::of_controller(&tls, move || presumed.clone(), local_time)
+        .map(|renewal| tokio::spawn(renewal.run()));
     // Handle signals during startup too: a joining node may wait a long time for admission.
     let node = tokio::select! {
         started = server::Controller::start(config, Env::production()) => {
@@ -152,7 +158,9 @@ async fn until_stopped(config: Config) -> Result {
     joining.inspect(tokio::task::JoinHandle::abort);
     let core = std::sync::Arc::downgrade(node.core());
     let endpoints = move || core.upgrade().map_or(Vec::new(), |core| other_controllers(&core));
-    if let Some(renewal) = Renewal::of_controller(&tls, endpoints) {
+    let core = std::sync::Arc::downgrade(node.core());
+    let now = move || core.upgrade().map_or_else(local_time, |core| Now::of(&core));
+    if let Some(renewal) = Renewal::of_controller(&tls, endpoints, now) {
         tokio::spawn(renewal.run());
     }
     let name = signals.next().await;

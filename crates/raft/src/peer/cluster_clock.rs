@@ -29,6 +29,17 @@ pub struct ClusterClock {
     state: Mutex<State>,
 }
 
+/// A reading of the cluster's time, for decisions that a corrected clock would not undo.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WitnessedTime {
+    /// The time, in Unix milliseconds.
+    pub time_ms: u64,
+    /// How many nodes' clocks agree on it, which may include this node's. It is 0 if they are no majority of those heard.
+    pub agreeing: usize,
+    /// How long the local clock has run without a jump, in milliseconds.
+    pub steady_ms: u64,
+}
+
 /// An offset is a wall clock minus the local monotonic clock.
 #[derive(Default)]
 struct State {
@@ -38,7 +49,11 @@ struct State {
     own_offset_ms: i64,
     /// The majority's offset, if it contradicts the local one.
     majority_offset_ms: Option<i64>,
+    /// How many clocks formed the majority at the last vote, or 0 if there was none.
+    agreeing: usize,
     next_vote_ms: u64,
+    /// The monotonic time at which the local clock was first read, or last seen to jump.
+    steady_since_ms: u64,
 }
 
 struct Reading {
@@ -54,7 +69,11 @@ impl State {
     /// Returns the wall clock to rely on, and raises the time to it.
     fn advance(&mut self, wall_ms: u64, monotonic_ms: u64) -> u64 {
         let own_ms = offset(wall_ms, monotonic_ms);
-        if monotonic_ms >= self.next_vote_ms || own_ms.abs_diff(self.own_offset_ms) > CLOCK_SKEW_MS {
+        let has_jumped = own_ms.abs_diff(self.own_offset_ms) > CLOCK_SKEW_MS;
+        if has_jumped {
+            self.steady_since_ms = monotonic_ms;
+        }
+        if monotonic_ms >= self.next_vote_ms || has_jumped {
             self.vote(own_ms, monotonic_ms);
         }
         let trusted_ms = monotonic_ms.saturating_add_signed(self.majority_offset_ms.unwrap_or(own_ms));
@@ -72,7 +91,9 @@ impl State {
         offsets.sort_unstable();
         let median_ms = offsets[offsets.len() / 2];
         let agrees = |offset_ms: &i64| offset_ms.abs_diff(median_ms) <= CLOCK_SKEW_MS;
-        let is_majority = 2 * offsets.iter().copied().filter(agrees).count() > offsets.len();
+        let agreeing = offsets.iter().copied().filter(agrees).count();
+        let is_majority = 2 * agreeing > offsets.len();
+        self.agreeing = if is_majority { agreeing } else { 0 };
         self.majority_offset_ms = (is_majority && !agrees(&own_ms)).then_some(median_ms);
         self.own_offset_ms = own_ms;
         self.next_vote_ms = monotonic_ms + VOTE_INTERVAL_MS;
@@ -90,6 +111,28 @@ impl ClusterClock {
     /// The current time.
     pub fn now_ms(&self) -> u64 {
         self.read(self.local.wall_ms())
+    }
+
+    /// The current time, with the evidence that it is right.
+    pub fn witnessed(&self) -> WitnessedTime {
+        let mut state = self.state.lock();
+        let monotonic_ms = self.local.now_ms();
+        state.advance(self.local.wall_ms(), monotonic_ms);
+        WitnessedTime {
+            time_ms: state.highest_ms,
+            agreeing: state.agreeing,
+            steady_ms: monotonic_ms.saturating_sub(state.steady_since_ms),
+        }
+    }
+
+    /// How far the wall clock of each peer that was heard recently is ahead of the local one, in milliseconds.
+    pub fn peer_offsets_ms(&self) -> BTreeMap<NodeId, i64> {
+        let mut state = self.state.lock();
+        state.advance(self.local.wall_ms(), self.local.now_ms());
+        let peers = state.peers.iter();
+        peers
+            .map(|(node, reading)| (*node, reading.offset_ms.saturating_sub(state.own_offset_ms)))
+            .collect()
     }
 
     fn read(&self, wall_ms: u64) -> u64 {

@@ -28,7 +28,12 @@ impl Cluster {
     }
 
     /// Creates a token of bob that lasts for 10 ms.
-    fn create(&mut self, id: &str, role: &str, now_ms: u64) {
+    fn create(&mut self, id: &str, role: &str, ms: u64) {
+        let is_confirmed = true;
+        self.create_at(id, role, Now { ms, is_confirmed });
+    }
+
+    fn create_at(&mut self, id: &str, role: &str, now: Now) {
         let request = v1::CreateTokenRequest {
             name: "bob".into(),
             role: role.into(),
@@ -36,11 +41,11 @@ impl Cluster {
         };
         let token = Token {
             name: "bob".into(),
-            created_wall_ms: now_ms,
-            expires_wall_ms: now_ms + 10,
+            created_wall_ms: now.ms,
+            expires_wall_ms: now.ms + 10,
             ..Token::default()
         };
-        self.commit(create_token(&self.policy(), &request, id, &token));
+        self.commit(create_token(&self.policy(), &request, id, &token, now));
     }
 
     fn roles(&self, id: &str) -> Vec<String> {
@@ -78,6 +83,17 @@ fn role_belongs_to_its_token_and_survives_a_rotation() {
     assert_eq!(cluster.roles("rotated"), ["viewer"]);
     cluster.commit(unbind(&cluster.policy(), &binding("viewer")));
     assert_eq!(cluster.roles("rotated"), [""; 0]);
+}
+
+#[test]
+fn only_a_confirmed_time_deletes_expired_tokens() {
+    let mut cluster = Cluster::default();
+    let later_ms = 2 * EXPIRED_TOKEN_RETENTION_MS;
+    cluster.create("old", "viewer", 1);
+    cluster.create_at("by a wrong clock", "viewer", Now::unconfirmed(later_ms));
+    assert!(cluster.policy().tokens.contains_key("old"));
+    cluster.create("new", "viewer", later_ms);
+    assert!(!cluster.policy().tokens.contains_key("old"));
 }
 
 #[test]

@@ -139,8 +139,12 @@ pub fn create_cluster(host: &Host) -> Result {
     };
     let keys = HostKeys::new(&request(host)?).map_err(failed)?;
     issued.certificates.extend(
-        keys.certify(&Issuer::new(authority), &env::Env::production())
-            .map_err(failed)?,
+        keys.certify(
+            &Issuer::new(authority),
+            &env::Env::production(),
+            crate::command::now_ms(),
+        )
+        .map_err(failed)?,
     );
     store(host, &issued)
 }
