@@ -85,7 +85,7 @@ const METADATA: [&str; 8] = [
     metadata::NAMESPACE,
     metadata::CLUSTER,
     metadata::REQUEST_ID,
-    metadata::REQUEST_ID_ELSEWHERE,
+    metadata::REQUEST_ID_FALLBACK,
     metadata::DETAIL,
     metadata::RETRY_AFTER_MS,
     metadata::NOT_SENT,
