@@ -218,6 +218,18 @@ class HostTest(SetupTest):
         self.four.shell("holdfast doctor; ip address del 10.0.0.4/24 dev eth0")
         self.assert_fails(self.four, "holdfast doctor", "no longer has the address")
 
+    def test_stopped_controller_is_explained(self) -> None:
+        self.one.boot().shell("holdfast setup --new")
+        for machine in [self.two, self.three]:
+            machine.boot().shell(self.one.invite())
+        self.wait_healthy(self.one, ["one", "two", "three"])
+        self.three.shell("systemctl stop holdfast-controller; echo 'typo = 1' >>/etc/holdfast/holdfast.toml")
+        self.assert_fails(self.three, "holdfast doctor", "typo")
+        self.assert_fails(self.three, "timeout 20 holdfast setup", "typo")
+        remove = "holdfast node remove three --destroyed --yes; echo removed"
+        until("the cluster misses the controller", lambda: self.one.shell(remove))
+        self.assert_fails(self.three, "holdfast doctor", "was removed from the cluster")
+
     def test_rejected_agent_is_no_success(self) -> None:
         self.one.boot().shell("holdfast setup --new")
         self.two.boot().shell(self.one.invite("--roles agent"))
