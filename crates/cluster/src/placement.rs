@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use machine::outcome::RefusalKind;
 use machine::record::meta::{
-    AddReplica, Change, ClusterMap, MoveReplica, NodeRef, RemoveReplica, ReplicaChange, ReplicaChanges,
-    ReplicaStep, SetPresence, SetVoter,
+    AddReplica, Change, MoveReplica, NodeRef, RemoveReplica, ReplicaChange, ReplicaChanges, ReplicaStep,
+    SetPresence, SetVoter,
 };
 use node::{Core, ServerError, meta_command};
 use planner::presence::PresenceTracker;

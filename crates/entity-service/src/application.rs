@@ -108,7 +108,7 @@ impl Application {
     }
 
     pub(crate) async fn propose(&self, change: EntityChange) -> Result<Option<CommandResult>, ServerError> {
-        let command = node::command(&self.space, change.at(self.core.map().version()));
+        let command = node::command(&self.space, change.into());
         Ok(self
             .core
             .propose(self.space.partition, command)

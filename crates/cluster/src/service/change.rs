@@ -13,7 +13,7 @@ use node::meta::allocated;
 use node::{Core, ServerError};
 use proto::peer::NodeReport;
 use proto::v1;
-use types::{ClusterVersion, NodeId, PartitionId};
+use types::{NodeId, PartitionId};
 
 use crate::{LeaderMove, balance_once};
 

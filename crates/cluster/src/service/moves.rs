@@ -13,7 +13,7 @@ use proto::v1;
 use proto::v1::move_slots_request::Operation;
 use types::{PartitionId, Slot};
 
-use super::change::{failed_precondition, require_version};
+use super::change::failed_precondition;
 use super::namespace::{MAX_CONCURRENT_READS, namespace_stats};
 use crate::moves::{is_replicated, is_taking_set, move_change};
 

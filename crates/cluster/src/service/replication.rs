@@ -5,8 +5,6 @@ use node::{Core, MetaWriter, ServerError};
 use planner::zones::VoterTargets;
 use proto::v1;
 
-use super::change::require_version;
-
 fn describe(map: &ClusterMap) -> v1::Replication {
     let targets = VoterTargets::new(map);
     v1::Replication {
