@@ -46,6 +46,18 @@ fn year() -> Validity {
     Validity::from_now(pki::LIFETIME)
 }
 
+#[test]
+fn files_may_be_saved_as_utf16() {
+    let site = Site::new();
+    let files = site.files(Kind::Controller, "a", year());
+    for path in [&files.ca, &files.cert, &files.key].into_iter().flatten() {
+        let text = format!("\u{feff}{}", fs::read_to_string(path).unwrap()).replace('\n', "\r\n");
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(path, bytes).unwrap();
+    }
+    assert!(Tls::load(files).unwrap().certificate().is_some());
+}
+
 /// Connects as a peer if `peers` is set, and returns the rejection that the client and the server see.
 async fn handshake(client: &Tls, host: &str, server: &Tls, peers: Option<&[String]>) -> [String; 2] {
     let (near, far) = duplex(64 * 1024);

@@ -199,7 +199,7 @@ async fn rejected_token_is_replaced_from_its_file() {
     let service = v1::cluster_server::ClusterServer::with_interceptor(Fake::default(), check);
     let endpoint = serve(Server::builder().add_service(service)).await;
     let file = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&file, "first\n").expect("written");
+    std::fs::write(&file, "\u{feff}first\r\n").expect("written");
     let mut credentials = Credentials::default();
     credentials.token_file = Some(file.path().to_owned());
     let options = Options {

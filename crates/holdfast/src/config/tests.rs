@@ -11,6 +11,25 @@ fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
+fn file_may_be_utf16_but_not_deeply_nested() {
+    let (_dir, path) = file("");
+    let text = "\u{feff}[node]\r\nname = 'alpha'\r\n";
+    let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(&path, bytes).expect("written");
+    let config = load(Some(&path), &Overrides::default()).expect("loads");
+    assert_eq!(config.node.name, "alpha");
+
+    let deep = format!("{{{}a = ", "a.".repeat(70)).repeat(70) + "1" + &"}".repeat(70);
+    std::fs::write(&path, format!("a = {deep}")).expect("written");
+    let error = read(&path).expect_err("too deep").to_string();
+    assert!(
+        error.contains("holdfast.toml:1: tables and lists are nested"),
+        "{error}"
+    );
+    assert!(literal(&deep).is_str());
+}
+
+#[test]
 fn flags_override_only_their_keys() {
     let (_dir, path) =
         file("[listen]\nclient = '1.2.3.4:1'\npeer = '1.2.3.4:2'\n[raft]\nheartbeat_ms = 50\n");

@@ -14,11 +14,14 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn load(text: &str) -> Result<Vec<Tree>, FieldError> {
-    let roots = scan(text)?.into_iter().flat_map(|root| match root.data {
-        YamlData::Sequence(services) => services,
-        YamlData::BadValue => Vec::new(),
-        _ => vec![root],
-    });
+    let read_ahead = Cell::new(0);
+    let roots = scan(text, &read_ahead)?
+        .into_iter()
+        .flat_map(|root| match root.data {
+            YamlData::Sequence(services) => services,
+            YamlData::BadValue => Vec::new(),
+            _ => vec![root],
+        });
     let tree = |root: MarkedYaml<'_>| {
         let mut lines = FieldLines::default();
         let root = convert(&mut lines, "", root.span.start.line(), &root)?;
@@ -27,10 +30,10 @@ pub fn load(text: &str) -> Result<Vec<Tree>, FieldError> {
     roots.map(tree).collect()
 }
 
-fn scan(text: &str) -> Result<Vec<MarkedYaml<'_>>, FieldError> {
-    // The parser queues all tokens of a collection in brackets before it reports the first, so its input must be limited too.
-    let read_ahead = Cell::new(0);
-    let input = text.chars().take_while(|character| {
+/// The parser queues all tokens of a collection in brackets before it reports the first, so its input must be limited too.
+/// `read_ahead` counts the bytes that it has read since its last event.
+fn scan<'a>(text: &'a str, read_ahead: &'a Cell<usize>) -> Result<Vec<MarkedYaml<'a>>, FieldError> {
+    let input = text.chars().take_while(move |character| {
         read_ahead.set(read_ahead.get() + character.len_utf8());
         read_ahead.get() <= FILE_YAML_SPAN_BYTES
     });
