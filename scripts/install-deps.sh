@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the dependencies that are missing on this machine.
-# Usage: scripts/install-deps.sh build|test|integration|kubernetes|docker|redis|recipes|databases|monitoring|console|sdk|systemd|packages|bench|chaos|image|deny ...
+# Usage: scripts/install-deps.sh build|test|integration|kubernetes|docker|redis|recipes|mariadb|databases|monitoring|console|sdk|systemd|packages|bench|chaos|image|deny ...
 #   build  Rust, a C++ compiler, clang, libclang, protoc and jemalloc; also downloads or compiles RocksDB once (scripts/build-rocksdb.sh)
 #   test   etcd and etcdctl, nginx, wrk, an S3 server, Envoy, iproute2, procps, strace, valgrind, OpenSSL, e2fsprogs,
 #          ShellCheck, Python
@@ -8,7 +8,8 @@
 #   kubernetes  containerd, runc, etcd, Redis; Kubernetes, Helm, CoreDNS and CNI plugins if micromamba is installed
 #   redis  Redis, which includes Sentinel
 #   recipes  Redis, nutcracker and PostgreSQL (recipes/)
-#   databases  MariaDB; PostgreSQL 18, Redis 8 and Valkey if micromamba is installed
+#   mariadb  MariaDB
+#   databases  MariaDB and PgBouncer; PostgreSQL 18, Redis 8 and Valkey if micromamba is installed
 #   monitoring  Prometheus, which includes promtool (deploy/monitoring)
 #   console  Chromium, its WebDriver server, fonts, Redis, and this checkout's Python client
 #   sdk    this checkout's Python client
@@ -415,6 +416,7 @@ main() {
             bench) need_test; need haproxy haproxy; need unshare util-linux ;;
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
+            mariadb) need mariadbd mariadb-server ;;
             databases) need mariadbd mariadb-server; need pgbouncer pgbouncer; need openssl openssl ;;
             monitoring) need prometheus prometheus; need python3 python3 ;;
             console) need_console ;;
@@ -426,7 +428,7 @@ main() {
             deny | sdk) ;;
             chaos) need_chaos ;;
             image) need_image ;;
-            *) say "unknown group $group; expected build, test, integration, kubernetes, docker, redis, recipes, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
+            *) say "unknown group $group; expected build, test, integration, kubernetes, docker, redis, recipes, mariadb, databases, monitoring, console, systemd, packages, bench, chaos, image or deny"; exit 2 ;;
         esac
     done
     if ! rust_is_recent && ! have rustup; then
