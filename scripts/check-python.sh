@@ -43,8 +43,11 @@ while IFS= read -r file; do
         # Exempt from linting, formatting and type checking.
         clients/python/generate.py | clients/python/holdfast/__init__.py | clients/python/holdfast/client.py) ;;
         clients/python/tests/etcd3_check.py | clients/python/tests/test_client.py) ;;
-        # The test runner, and the harness, which jepsen/failover imports.
+        # The test runner, the shared fixtures, and the program of jepsen/run-failover.
         tests/__main__.py | tests/suites.py | tests/parts.py | tests/compat/harness.py) files+=("$file"); sources+=("$file") ;;
+        tests/integration/databases.py | tests/integration/load.py) files+=("$file"); sources+=("$file") ;;
+        tests/integration/failover/test_*) files+=("$file") ;;
+        tests/integration/failover/*) files+=("$file"); sources+=("$file") ;;
         # Only mypy can run this test.
         clients/python/tests/typed_calls.py) files+=("$file"); sources+=("$file") ;;
         tests/* | */tests/*) files+=("$file") ;;

@@ -135,7 +135,7 @@ PARTS = {
     "mariadb": Part("recipes.test_mariadb"),
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
     "recipe-upgrades": Part("recipes.test_released"),
-    "failover": Part("failover", reads="jepsen/run-failover jepsen/failover/*"),
+    "failover": Part("failover", reads="jepsen/run-failover tests/integration/failover/*"),
     # It builds the previous release, which `kubernetes` needs too.
     "upgrade": Part("upgrade", reads="tests/compat/upgrade.py tests/released-client/*"),
     "kubernetes": Part("kubernetes"),

@@ -69,7 +69,7 @@ SHORT_SUITES = {
     "compat": Suite(
         "what the releases stored, and the names and client programs of the previous one",
         "tests.compat",
-        installs="test recipes",
+        installs="test recipes mariadb",
         builds="--bins",
         is_parallel=True,
     ),
@@ -192,7 +192,7 @@ LONG_SUITES = {
     ),
     "failover": Suite(
         "a few failovers of Redis, PostgreSQL and MariaDB under network faults",
-        "jepsen.failover.tests",
+        "tests.integration.failover",
         installs="chaos recipes databases",
     ),
     "kubernetes": Suite(

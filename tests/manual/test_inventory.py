@@ -10,6 +10,7 @@ from tests.suites import SUITES
 ROOT = Path(__file__).resolve().parents[2]
 E2E = "tests/e2e/tests/e2e"
 RECIPES = "tests/integration/recipes"
+POSTGRES_FIXTURES = f"{RECIPES}/elected.py {RECIPES}/administration.py"
 DEMOS = "tests/integration/demos/test_examples.py"
 SHOP = "tests/integration/drivers/test_shop.py"
 OPERATOR = "tests/integration/kubernetes/test_operator.py"
@@ -56,7 +57,7 @@ RUNS = {
         "services/pod-options.toml"
     ],
     f"{RECIPES}/test_mariadb.py::test_copies_have_large_rows_history_and_events": ["recipes/mariadb.toml"],
-    f"{RECIPES}/test_postgres.py::test_diverged_primary_is_rewound {RECIPES}/elected.py": [
+    f"{RECIPES}/test_postgres.py::test_diverged_primary_is_rewound {POSTGRES_FIXTURES}": [
         "recipes/postgres.toml"
     ],
     f"{RECIPES}/test_redis.py::test_shards_are_independent_and_backed_up_together": ["recipes/redis.toml"],

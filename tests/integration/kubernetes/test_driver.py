@@ -12,10 +12,10 @@ import unittest
 from typing import Any
 
 from tests.compat.harness import output, until
+from tests.integration.databases import PASSWORD, Redis
 from tests.integration.kubernetes.clusters import Machine, assert_stays, local_volume, write_json
 from tests.integration.kubernetes.fault_proxy import FaultProxy
 from tests.integration.kubernetes.image import IMAGE
-from tests.integration.recipes.clients import PASSWORD, Redis
 from tests.integration.recipes.deployment import PatientSandbox, edit, read_recipe
 
 OPTIONS = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'

@@ -10,10 +10,11 @@ from typing import Any
 import tomllib
 
 from tests.compat.harness import checked, output, until
+from tests.integration.databases import PASSWORD
 from tests.integration.kubernetes.clusters import assert_stays
 from tests.integration.kubernetes.image import IMAGE
 from tests.integration.kubernetes.installed import CHART, INSTANCES, OWN, Installed, InstalledTest
-from tests.integration.recipes.clients import PASSWORD, Load
+from tests.integration.load import Load
 from tests.integration.recipes.deployment import await_writes, lost_writes
 
 POD = {"image": IMAGE, "image_pull_policy": "Never"}

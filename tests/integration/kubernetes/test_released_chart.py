@@ -7,7 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.compat.harness import skip, until
+from tests.compat.harness import RELEASE, skip, until
+from tests.integration.databases import PASSWORD, Redis
 from tests.integration.kubernetes import image
 from tests.integration.kubernetes.installed import (
     CHART,
@@ -16,10 +17,8 @@ from tests.integration.kubernetes.installed import (
     Installed,
     InstalledTest,
 )
-from tests.integration.recipes.clients import PASSWORD, Load, Redis
+from tests.integration.load import Load
 from tests.integration.recipes.deployment import await_writes, built_in, lost_writes
-
-RELEASE = "b7dd4a79"
 
 
 class ReleasedChartTest(InstalledTest):

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.harness import output, run, until
+from tests.integration.databases import PASSWORD, Redis
 from tests.integration.kubernetes import image
 from tests.integration.kubernetes.clusters import ROUTER, Cluster, Machine, assert_stays
 from tests.integration.kubernetes.installed import CHART, CONTROLLERS, INSTANCES, OWN, RemoteSandbox
-from tests.integration.recipes.clients import PASSWORD, Load, Redis
+from tests.integration.load import Load
 from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes, read_recipe
 from tests.integration.store import request
 

@@ -5,10 +5,10 @@ import http.client
 import itertools
 import os
 import sys
-import threading
 import time
 
 from tests.compat.harness import Sandbox, until
+from tests.integration.load import Traffic
 from tests.integration.operations.demonstration import Keys, encoded, say, show
 
 TENANTS = [f"tenant-{number}" for number in range(16)]
@@ -22,26 +22,19 @@ SETTINGS = [
 ]
 
 
-class Load(threading.Thread):
+def start_load(address):
     """Adds values of 4 KB to every tenant in turn."""
+    keys, turns = Keys(address), enumerate(itertools.cycle(TENANTS))
 
-    def __init__(self, address):
-        super().__init__(daemon=True)
-        self.keys, self.stopping = Keys(address), threading.Event()
-        self.written, self.failures = 0, []
+    def put():
+        number, tenant = next(turns)
+        try:
+            keys.call(tenant, "put", key=encoded(b"events/%d" % number), value=encoded(os.urandom(4000)))
+        except (OSError, http.client.HTTPException):
+            keys.connection.close()
+            raise
 
-    def run(self):
-        for number, tenant in enumerate(itertools.cycle(TENANTS)):
-            if self.stopping.wait(0.003):
-                return
-            try:
-                self.keys.call(
-                    tenant, "put", key=encoded(b"events/%d" % number), value=encoded(os.urandom(4000))
-                )
-                self.written += 1
-            except (OSError, http.client.HTTPException) as error:
-                self.failures.append(repr(error))
-                self.keys.connection.close()
+    return Traffic(put, interval_s=0.003)
 
 
 def wait_for_splits(sandbox, count):
@@ -94,18 +87,16 @@ def main():
             sandbox.output("namespace", "create", tenant)
         show(sandbox, "partition", "list")
         say(f"writing to {len(TENANTS)} tenants, and adding three controllers")
-        load = Load(first.client)
-        load.start()
+        load = start_load(first.client)
         for number in (2, 3, 4):
             sandbox.serve(f"node-{number}", *settings)
         wait_for_splits(sandbox, 3)
         show(sandbox, "partition", "auto")
         show(sandbox, "partition", "list")
         delete_and_restore(sandbox, Keys(first.client))
-        load.stopping.set()
-        load.join()
-        say(f"{load.written} puts succeeded and {len(load.failures)} failed")
-        return "\n".join(load.failures[:5]) or 0
+        load.stop()
+        say(f"{load.served} puts succeeded and {len(load.failures)} failed")
+        return "\n".join(failure.text for failure in load.failures[:5]) or 0
 
 
 if __name__ == "__main__":

@@ -7,7 +7,6 @@ import contextlib
 import json
 import shutil
 import signal
-import threading
 from pathlib import Path
 
 from tests.compat.harness import Controller, Sandbox, processes
@@ -16,28 +15,6 @@ from tests.integration.store import StoreTest, request_json
 
 def encode(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
-
-
-class Load:
-    """Sends requests one after the other, without a retry, and records those that fail."""
-
-    def __init__(self, request) -> None:
-        self.request, self.served, self.failures = request, 0, []
-        self.stopping = threading.Event()
-        self.thread = threading.Thread(target=self.run, daemon=True)
-        self.thread.start()
-
-    def run(self) -> None:
-        while not self.stopping.wait(0.05):
-            try:
-                self.request()
-                self.served += 1
-            except Exception as error:
-                self.failures.append(repr(error))
-
-    def stop(self) -> None:
-        self.stopping.set()
-        self.thread.join()
 
 
 class OperationsTest(StoreTest):

@@ -11,7 +11,8 @@ import ssl
 import time
 
 from tests.compat.harness import free_address, http_get, output
-from tests.integration.operations.operations import Load, OperationsTest, encode
+from tests.integration.load import Traffic
+from tests.integration.operations.operations import OperationsTest, encode
 
 LIFETIME_SECONDS = 60
 HOSTS = "--host=127.0.0.1,127.0.0.2,127.0.0.3"
@@ -193,8 +194,8 @@ class SelfRenewing(OperationsTest):
         def get() -> None:
             self.assertEqual(http_get(listener, "/")[0], 200)
 
-        loads = [Load(lambda node=node: self.etcd("kv/put", node, key=encode("key"))) for node in range(3)]
-        loads.append(Load(get))
+        loads = [Traffic(lambda node=node: self.etcd("kv/put", node, key=encode("key"))) for node in range(3)]
+        loads.append(Traffic(get))
         serials = set()
         for lifetime in range(10):
             end = time.monotonic() + LIFETIME_SECONDS

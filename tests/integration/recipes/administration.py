@@ -9,7 +9,8 @@ import signal
 from pathlib import Path
 
 from tests.compat.harness import checked, run, send, until
-from tests.integration.recipes.clients import PASSWORD, Postgres
+from tests.integration.databases import PASSWORD
+from tests.integration.recipes.clients import Postgres
 from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 
@@ -27,9 +28,16 @@ class PostgresCase(RecipeTest):
     def serve(self, text: str) -> Service:
         """Starts the service, and a load on it."""
         self.service = Service(self.deployment, "first", text).start()
-        until("the table exists", lambda: self.query("create table if not exists writes (key int)") == [])
+        self.prepare()
         self.start_load(self.connect)
         return self.service
+
+    def prepare(self) -> None:
+        def create() -> bool:
+            self.query("create table if not exists writes (key int)")
+            return True
+
+        until("the table exists", create)
 
     def connect(self, address: str = "", **options: str) -> Postgres:
         return Postgres(self.programs / "psql", address or self.service.address(), **options)

@@ -1,6 +1,7 @@
 """`make demo-outage`: a web service and Redis stay in service while all controllers are down.
 
-Usage: demo_outage.py [SECONDS]. The outage lasts ten minutes by default.
+Usage: python3 -m tests.integration.recipes.demo_outage [SECONDS]
+The outage lasts ten minutes by default.
 """
 
 from __future__ import annotations
@@ -12,14 +13,13 @@ import json
 import re
 import signal
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.compat.harness import HERE, Process, free_address, http_get, processes, send, until
-from tests.integration.recipes.clients import Redis
+from tests.integration.databases import Redis
+from tests.integration.load import Traffic
 from tests.integration.recipes.demo_redis import say
 from tests.integration.recipes.deployment import RECIPES, Deployment, Member, Service, lost_writes
 
@@ -31,12 +31,6 @@ ports.http = 0
 readiness = {{ http = "/", period = "200ms", timeout = "10s" }}
 update.bake = "100ms"
 """
-
-
-@dataclass
-class Failure:
-    at: float
-    text: str
 
 
 class CutOffByKill(Exception):
@@ -66,32 +60,6 @@ class Browser:
             raise OSError(f"status {status}: {body}")
 
 
-class Traffic:
-    """Sends requests one after the other, and records those that fail."""
-
-    def __init__(self, request: Callable[[], object]) -> None:
-        self.request = request
-        self.served = self.cut_off = 0
-        self.failures: list[Failure] = []
-        self.stopping = threading.Event()
-        self.thread = threading.Thread(target=self.run, daemon=True)
-        self.thread.start()
-
-    def run(self) -> None:
-        while not self.stopping.wait(0.01):
-            try:
-                self.request()
-                self.served += 1
-            except CutOffByKill:
-                self.cut_off += 1
-            except (OSError, http.client.HTTPException) as error:
-                self.failures.append(Failure(time.monotonic(), repr(error)))
-
-    def stop(self) -> None:
-        self.stopping.set()
-        self.thread.join()
-
-
 class Scene:
     """Both services under load. The web service has two load balancers, as it would in production."""
 
@@ -111,13 +79,20 @@ class Scene:
         self.primary, self.replicas = self.cache.primary(), self.cache.replicas()
         self.client: Redis | None = None
         self.keys, self.acknowledged = itertools.count(), []
-        self.traffic = {"web": Traffic(self.get), "redis": Traffic(self.write)}
+        self.cut_off = 0
+        self.traffic = {"web": Traffic(self.browse, 0.01), "redis": Traffic(self.write, 0.01)}
 
     def start_balancer(self, number: int, listen: str) -> Process:
         name = f"lb-web-{number}"
         balancer = self.sandbox.spawn(name, "lb", "--service=web", f"--data-dir={name}", f"--listen={listen}")
         until("the load balancer serves", lambda: http_get(listen, "/")[0] == 200)
         return balancer
+
+    def browse(self) -> None:
+        try:
+            self.get()
+        except CutOffByKill:
+            self.cut_off += 1
 
     def get(self) -> None:
         """Like a browser, tries the second address if the first refuses the connection."""
@@ -213,9 +188,10 @@ def run(deployment: Deployment, recipe: str, outage_s: float) -> list[str]:
     print()
     for name, traffic in scene.traffic.items():
         traffic.stop()
-        print(f"{name + ' requests:':16} {traffic.served} served, {len(traffic.failures)} failed")
+        served = traffic.served - (scene.cut_off if name == "web" else 0)
+        print(f"{name + ' requests:':16} {served} served, {len(traffic.failures)} failed")
         problems += [f"{name}, {failure.at - began:.1f} s: {failure.text}" for failure in traffic.failures]
-    print(f"{'cut off:':16} {scene.traffic['web'].cut_off} in flight on a killed web instance")
+    print(f"{'cut off:':16} {scene.cut_off} in flight on a killed web instance")
     if scene.client:
         scene.client.close()
     lost = lost_writes(lambda: Redis(scene.cache.address()), scene.acknowledged)

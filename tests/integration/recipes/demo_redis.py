@@ -7,7 +7,8 @@ import sys
 import time
 
 from tests.compat.harness import until
-from tests.integration.recipes.clients import Load, Redis
+from tests.integration.databases import Redis
+from tests.integration.load import Load
 from tests.integration.recipes.deployment import (
     RECIPES,
     Deployment,

@@ -26,7 +26,8 @@ from tests.compat.harness import (
     skip,
     until,
 )
-from tests.integration.recipes.clients import PASSWORD, Load
+from tests.integration.databases import PASSWORD
+from tests.integration.load import Load
 from tests.integration.store import StoreTest
 
 RECIPES = Path(__file__).resolve().parents[3] / "examples/recipes"

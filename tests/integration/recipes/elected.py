@@ -8,7 +8,7 @@ import signal
 from unittest import mock
 
 from tests.compat.harness import send, until
-from tests.integration.recipes.clients import DatabaseError
+from tests.integration.databases import DatabaseError
 from tests.integration.recipes.deployment import (
     Member,
     Service,
@@ -100,7 +100,7 @@ class ElectedScenarios:
         service, old = self.service, self.service.primary()
         # The procedure of version 1 of the recipes still works: first the database, then the secret.
         secret = self.accept_password("second-password")
-        self.enterContext(mock.patch("tests.integration.recipes.clients.PASSWORD", "second-password"))
+        self.enterContext(mock.patch("tests.integration.databases.PASSWORD", "second-password"))
         self.deployment.set_secret(secret, "second-password")
         until("all are updated", lambda: all(member.version != old.version for member in service.members()))
         service.settle()

@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 from tests.compat.harness import checked, run, until
-from tests.integration.recipes.clients import PASSWORD
+from tests.integration.databases import PASSWORD
 from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 ENVIRONMENT = {"PATH": os.environ["PATH"], "MYSQL_PWD": PASSWORD}

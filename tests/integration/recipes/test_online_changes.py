@@ -7,7 +7,7 @@ import re
 import subprocess
 
 from tests.compat.harness import Failure, checked, output, run, until
-from tests.integration.recipes.clients import PASSWORD
+from tests.integration.databases import PASSWORD
 from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
 
 AWKWARD = "it's a:\\ \"$password"

@@ -6,8 +6,8 @@ import contextlib
 import signal
 
 from tests.compat.harness import until
+from tests.integration.load import Load
 from tests.integration.recipes.administration import PostgresCase
-from tests.integration.recipes.clients import Load
 from tests.integration.recipes.deployment import Service, await_writes
 
 

@@ -6,32 +6,19 @@ import contextlib
 import os
 import signal
 
-from tests.compat.harness import send, until
+from tests.compat.harness import send
+from tests.integration.recipes.administration import PostgresCase
 from tests.integration.recipes.clients import Postgres
-from tests.integration.recipes.deployment import RecipeTest, built_in
 from tests.integration.recipes.elected import ElectedScenarios
 
 
-class PostgresTest(ElectedScenarios, RecipeTest):
-    def recipe(self) -> str:
-        self.programs = self.require("postgres").parent
-        return built_in("postgres", f'bin = "{self.programs}"')
-
+class PostgresTest(ElectedScenarios, PostgresCase):
     def connect_to(self, address: str) -> Postgres:
-        return Postgres(self.programs / "psql", address)
-
-    def query(self, sql: str) -> list[str]:
-        with contextlib.closing(self.connect_to(self.service.address())) as session:
-            return session.query(sql)
+        return self.connect(address)
 
     def accept_password(self, password: str) -> str:
         self.query(f"alter role postgres password '{password}'")
         return "postgres-password"
-
-    def prepare(self) -> None:
-        until(
-            "the table exists", lambda: self.query("create table if not exists writes (key int)") is not None
-        )
 
     def test_diverged_primary_is_rewound(self) -> None:
         self.start()

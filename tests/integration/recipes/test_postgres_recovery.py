@@ -8,8 +8,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.compat.harness import free_address, http_get, until
+from tests.integration.databases import PASSWORD
 from tests.integration.recipes.administration import PostgresCase
-from tests.integration.recipes.clients import PASSWORD
 from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes
 
 # Writes WAL until about 700 bytes before a multiple of `size`.

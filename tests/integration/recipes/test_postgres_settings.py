@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 
 from tests.compat.harness import http_get, until
+from tests.integration.databases import DatabaseError
 from tests.integration.recipes.administration import PostgresCase
-from tests.integration.recipes.clients import DatabaseError
 from tests.integration.recipes.deployment import await_writes
 
 

@@ -6,8 +6,8 @@ import contextlib
 import re
 
 from tests.compat.harness import until
+from tests.integration.databases import PASSWORD
 from tests.integration.recipes.administration import PostgresCase
-from tests.integration.recipes.clients import PASSWORD
 from tests.integration.recipes.deployment import Member, Service
 
 

@@ -7,8 +7,7 @@ import shutil
 import signal
 
 from tests.compat.harness import until
-from tests.integration.recipes import demo_outage
-from tests.integration.recipes.clients import Redis
+from tests.integration.databases import Redis
 from tests.integration.recipes.deployment import (
     RecipeTest,
     Service,
@@ -40,10 +39,6 @@ class RedisTest(ElectedScenarios, RecipeTest):
             with contextlib.closing(Redis(member.addresses["redis"])) as client:
                 client.call("CONFIG", "SET", "masterauth", password)
         return "redis-password"
-
-    def test_no_request_fails_while_the_controllers_are_down(self) -> None:
-        self.deploy(3)
-        self.assertEqual(demo_outage.run(self.deployment, self.recipe(), outage_s=40), [])
 
     def test_primary_that_exits_during_maintenance_is_replaced(self) -> None:
         self.start()

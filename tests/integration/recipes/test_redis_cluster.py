@@ -8,7 +8,8 @@ import shutil
 import signal
 
 from tests.compat.harness import send, until
-from tests.integration.recipes.clients import Redis, RedisCluster
+from tests.integration.databases import Redis
+from tests.integration.recipes.clients import RedisCluster
 from tests.integration.recipes.deployment import (
     Member,
     RecipeTest,

@@ -6,7 +6,7 @@ import contextlib
 import shutil
 
 from tests.compat.harness import until
-from tests.integration.recipes.clients import PASSWORD, Redis
+from tests.integration.databases import PASSWORD, Redis
 from tests.integration.recipes.deployment import (
     RecipeTest,
     Service,

@@ -8,7 +8,8 @@ import signal
 
 from tests.compat import fixture
 from tests.compat.harness import GOLDEN, checked, run, until
-from tests.integration.recipes.clients import PASSWORD, Postgres, Redis, RedisCluster
+from tests.integration.databases import PASSWORD, Redis
+from tests.integration.recipes.clients import Postgres, RedisCluster
 from tests.integration.recipes.deployment import RecipeTest, Service, built_in, edit, lost_writes, read_recipe
 
 

@@ -1,6 +1,6 @@
 //! The Redis and PostgreSQL recipes, compared with Sentinel, Patroni, an unmanaged Redis and HAProxy.
 //!
-//! These measurements need hosts that can be cut off, so `jepsen/failover/bench.py` takes them in the chaos
+//! These measurements need hosts that can be cut off, so `tests/integration/failover` takes them in the chaos
 //! test's network namespaces. This module summarizes its samples.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../jepsen/run-fai
 const NOTE: &str = "\
 The unchanged recipes of `examples/recipes`, apart from their restart budget, run on three hosts with three \
 controllers, each in its own network namespace. One client writes through the listener of `holdfast lb` every \
-10 ms: a commit in PostgreSQL, or `SADD` and `WAIT 1` in Redis. A failover lasts from the fault until the first \
+10 ms: a commit in PostgreSQL, or `SET` and `WAIT 1` in Redis. A failover lasts from the fault until the first \
 acknowledgement of a write that started after it. A switchover's pause is the longest gap between \
 acknowledgements. A host is cut off by dropping all of its packets. Three Sentinels with \
 `down-after-milliseconds 1000` watch the same Redis configuration, and their client asks one of them for the \

@@ -8,10 +8,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from tests.compat.harness import Failure, until
-
-from .cluster import Group
-from .databases import Address, Database, Redis, Sql
+from tests.compat.harness import until
+from tests.integration.databases import Address, Database, Redis, Sql
+from tests.integration.failover.cluster import Group
 
 
 @dataclass(frozen=True)
@@ -62,13 +61,13 @@ HABITS = {
 def execute(connection: Database, statements: list[str]) -> None:
     for statement in statements:
         if isinstance(connection, Redis):
-            connection.call(statement)
+            connection.call(*statement.split())
         elif isinstance(connection, Sql):
             connection.query(statement)
 
 
 def run_until_interrupted(connection: Database, statement: str) -> None:
-    with contextlib.suppress(Failure, OSError):
+    with contextlib.suppress(OSError):
         execute(connection, [statement])
 
 
@@ -77,12 +76,12 @@ def without_free_connections(database: type[Database], addresses: list[Address])
     """Opens sessions until each server refuses the next."""
     with contextlib.ExitStack() as sessions:
         for address in addresses:
-            if database is Redis:
+            if issubclass(database, Redis):
                 # Its default limit is more than this process may open.
                 connection = sessions.enter_context(Redis(address))
-                connection.call("CONFIG SET maxclients 50")
+                connection.call("CONFIG", "SET", "maxclients", 50)
                 sessions.callback(run_until_interrupted, connection, "CONFIG SET maxclients 10000")
-            with contextlib.suppress(Failure, OSError):
+            with contextlib.suppress(OSError):
                 while True:
                     sessions.enter_context(database(address))
         yield

@@ -9,11 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from tests.compat.harness import Failure, until
-
-from .cluster import Cluster
-from .databases import Address, Postgres
-from .history import Writer
-from .peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
+from tests.integration.databases import Address, Postgres
+from tests.integration.failover.cluster import Cluster
+from tests.integration.failover.peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
+from tests.integration.load import Writer
 
 POOLER = ("127.0.0.1", 6432)
 # Where `scripts/install-deps.sh databases` puts PostgreSQL 18, and Debian its 15.

@@ -1,4 +1,4 @@
-"""Minimal Redis, PostgreSQL and MariaDB clients for a set of integers.
+"""Minimal Redis, PostgreSQL and MariaDB clients that store a set of integers.
 
 Unlike the usual libraries, they never retry or reconnect, so the history shows every attempt.
 """
@@ -15,17 +15,20 @@ import struct
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, TypeVar
 
-from tests.compat.harness import Failure
-
 Self = TypeVar("Self", bound="Database")
 Address = tuple[str, int]
 CONNECT_TIMEOUT_S = 1.0
+TIMEOUT_S = 30.0
 # As in the recipes.
 PASSWORD = "change-me"
 
 
+class DatabaseError(OSError):
+    """An error response. After a write, it means that the outcome is unknown."""
+
+
 class Database(ABC):
-    """A connection, as a context manager. It raises `Failure` for a server's error, and `OSError` if lost."""
+    """A session. It raises `DatabaseError` for a server's error, and another `OSError` if it is lost."""
 
     # The name of the file in examples/recipes, and that of the server's processes.
     recipe: ClassVar[str]
@@ -33,21 +36,27 @@ class Database(ABC):
     # A setting that needs a restart, and two values for it.
     setting: ClassVar[tuple[str, int, int]]
 
-    def __init__(self, address: Address, timeout: float = 30.0) -> None:
+    def __init__(self, address: Address | str, timeout: float = TIMEOUT_S) -> None:
+        if isinstance(address, str):
+            host, _, port = address.rpartition(":")
+            address = (host, int(port))
         self.socket = socket.create_connection(address, CONNECT_TIMEOUT_S)
         self.socket.settimeout(timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
-
-    def __enter__(self: Self) -> Self:
         try:
             self.log_in()
         except BaseException:
-            self.__exit__()
+            self.close()
             raise
+
+    def __enter__(self: Self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self.input.close()
         self.socket.close()
 
@@ -71,7 +80,7 @@ class Database(ABC):
         """Creates the set, unless it exists."""
 
     @abstractmethod
-    def add(self, value: int) -> None:
+    def write(self, value: int) -> None:
         """Adds a value. Returns only if the write was acknowledged as the recipe's promise requires."""
 
     @abstractmethod
@@ -99,9 +108,17 @@ class Redis(Database):
     recipe = "redis"
     process = "redis-server"
     setting = ("databases", 8, 32)
+    # How long a write waits for the replicas. With 0 there is no limit.
+    wait_ms = 2000
 
-    def call(self, *words: object) -> Any:
-        self.socket.sendall(" ".join(map(str, words)).encode() + b"\r\n")
+    def __init__(self, address: Address | str, timeout: float = TIMEOUT_S, replicas: int = 0) -> None:
+        """A write counts as acknowledged once this many replicas have it."""
+        self.replicas = replicas
+        super().__init__(address, timeout)
+
+    def call(self, *arguments: object) -> Any:
+        words = [str(argument).encode() for argument in arguments]
+        self.socket.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in words))
         return self.reply()
 
     def reply(self) -> Any:
@@ -109,7 +126,7 @@ class Redis(Database):
         if not text.endswith("\r\n"):
             raise ConnectionError("the connection was closed")
         if kind == b"-":
-            raise Failure(text.strip())
+            raise DatabaseError(text.strip())
         if kind == b"+":
             return text.strip()
         number = int(text)
@@ -127,26 +144,40 @@ class Redis(Database):
     def create(self) -> None:
         self.call("PING")
 
-    def add(self, value: int) -> None:
-        self.call("SADD", "chaos", value)
-        if self.call("WAIT", 1, 0) < 1:
-            raise Failure("no replica acknowledged the write")
+    def write(self, value: int) -> None:
+        self.call("SET", value, value)
+        if self.replicas and self.call("WAIT", self.replicas, self.wait_ms) < self.replicas:
+            raise DatabaseError("no replica acknowledged the write")
 
     def remove(self, value: int) -> None:
-        self.call("SREM", "chaos", value)
+        self.call("DEL", value)
 
     def contains(self, value: int) -> bool:
-        return bool(self.call("SISMEMBER", "chaos", value))
+        return bool(self.call("EXISTS", value))
 
     def values(self) -> set[int]:
-        return set(map(int, self.call("SMEMBERS", "chaos")))
+        return set(map(int, self.call("KEYS", "[-0-9]*")))
+
+    def missing(self, keys: list[int]) -> list[int]:
+        batches = [keys[start : start + 500] for start in range(0, len(keys), 500)]
+        values = [value for batch in batches for value in self.call("MGET", *batch)]
+        return [key for key, value in zip(keys, values) if value != str(key)]
 
     def begin(self) -> None:
         self.call("MULTI")
-        self.call("SADD", "chaos", -1)
+        self.call("SET", -1, -1)
 
     def is_primary(self) -> bool:
         return bool(self.call("ROLE")[0] == "master")
+
+
+class SynchronousRedis(Redis):
+    """A write waits for one replica for as long as the session lasts, like a commit in SQL."""
+
+    wait_ms = 0
+
+    def __init__(self, address: Address | str, timeout: float = TIMEOUT_S) -> None:
+        super().__init__(address, timeout, replicas=1)
 
 
 class Sql(Database):
@@ -159,7 +190,7 @@ class Sql(Database):
     def create(self) -> None:
         self.query(f"CREATE TABLE IF NOT EXISTS {self.table} (value bigint PRIMARY KEY)")
 
-    def add(self, value: int) -> None:
+    def write(self, value: int) -> None:
         self.query(f"INSERT INTO {self.table} VALUES ({value})")
 
     def remove(self, value: int) -> None:
@@ -176,7 +207,7 @@ class Sql(Database):
         # PostgreSQL's standbys track only 64 savepoints of a transaction.
         for value in range(1, 100):
             self.query(f"SAVEPOINT s{value}")
-            self.add(-value)
+            self.write(-value)
 
 
 class Postgres(Sql):
@@ -210,7 +241,6 @@ class Postgres(Sql):
         self.socket.sendall(kind + struct.pack("!I", len(body) + 4) + body)
 
     def query(self, sql: str) -> list[str]:
-
         self.send(b"Q", sql.encode() + b"\0")
         return self.results()
 
@@ -224,7 +254,7 @@ class Postgres(Sql):
         if fields.get("V") != "ERROR":
             raise ConnectionError(fields.get("M", body))
         self.results()
-        raise Failure(fields["M"])
+        raise DatabaseError(fields["M"])
 
     def results(self) -> list[str]:
         """Reads messages up to ReadyForQuery."""
@@ -264,7 +294,7 @@ class MariaDb(Sql):
     def packet(self) -> bytes:
         body = self.receive(int.from_bytes(self.receive(4)[:3], "little"))
         if body[0] == 0xFF:
-            raise Failure(body[3:].decode(errors="replace"))
+            raise DatabaseError(body[3:].decode(errors="replace"))
         return body
 
     def query(self, sql: str) -> list[str]:
@@ -287,4 +317,4 @@ class MariaDb(Sql):
         return self.query("SELECT @@read_only + 0") == ["0"]
 
 
-DATABASES: dict[str, type[Database]] = {"redis": Redis, "postgres": Postgres, "mariadb": MariaDb}
+DATABASES: dict[str, type[Database]] = {"redis": SynchronousRedis, "postgres": Postgres, "mariadb": MariaDb}

@@ -22,12 +22,11 @@ from functools import partial
 from pathlib import Path
 
 from tests.compat.harness import Failure, output, until
-
-from .cluster import Cluster, Group
-from .databases import Database
-from .history import Violation, Writer
-from .hosts import Host, Network, log, send_signal
-from .users import other_users, without_free_connections
+from tests.integration.databases import Database
+from tests.integration.failover.cluster import Cluster, Group
+from tests.integration.failover.hosts import Host, Network, log, send_signal
+from tests.integration.failover.users import other_users, without_free_connections
+from tests.integration.load import Violation, Writer
 
 CLIENTS = 3
 WRITE_PAUSE_S = 0.05

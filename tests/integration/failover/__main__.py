@@ -11,9 +11,9 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from . import bench, chaos
-from .databases import DATABASES
-from .hosts import Network, log
+from tests.integration.databases import DATABASES
+from tests.integration.failover import bench, chaos
+from tests.integration.failover.hosts import Network, log
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -7,16 +7,17 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from jepsen.failover.history import History, Violation
 from tests.compat.harness import require, skip
+from tests.integration.load import History, Violation
+from tests.suites import ROOT
 
-PROGRAM = Path(__file__).resolve().parents[2] / "run-failover"
+PROGRAM = ROOT / "jepsen/run-failover"
 
 
 class Store:
     """Stands in for a connection. It keeps every value, and acknowledges only the odd ones."""
 
-    def add(self, value):
+    def write(self, value):
         if value % 2 == 0:
             raise ConnectionError("reset")
 

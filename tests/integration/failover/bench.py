@@ -15,14 +15,13 @@ from functools import partial
 from pathlib import Path
 
 from tests.compat.harness import output, spawn, until
-
-from . import operations, peers
-from .cluster import Cluster, Group, parse_address
-from .databases import PASSWORD, Address, Database, MariaDb, Postgres, Redis
-from .history import Writer
-from .hosts import Network, log, send_signal
-from .peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
-from .users import other_users
+from tests.integration.databases import PASSWORD, Address, Database, MariaDb, Postgres, SynchronousRedis
+from tests.integration.failover import operations, peers
+from tests.integration.failover.cluster import Cluster, Group, parse_address
+from tests.integration.failover.hosts import Network, log, send_signal
+from tests.integration.failover.peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
+from tests.integration.failover.users import other_users
+from tests.integration.load import Writer
 
 PARTS = ("redis", "throughput", "sentinel", "postgres", "archive", "patroni")
 # Those of `ONLY=databases`.
@@ -173,7 +172,7 @@ def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]
     bench = Bench(rounds)
     others = [network.add_host(f"peer-{number}") for number in (1, 2, 3)]
     if {"redis", "throughput", "sentinel"} & set(parts):
-        with started(Cluster(network, binary, Redis)) as cluster:
+        with started(Cluster(network, binary, SynchronousRedis)) as cluster:
             settings = peers.redis_settings(cluster.verify().primary.address)
             if "redis" in parts:
                 bench.outages(cluster, "kill", rounds * REPEATS)
@@ -199,7 +198,7 @@ def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]
 
 
 def measure_operations(bench: Bench, create: Callable[..., Cluster], parts: list[str]) -> None:
-    databases: list[type[Database]] = [Postgres, MariaDb, Redis] if "busy" in parts else []
+    databases: list[type[Database]] = [Postgres, MariaDb, SynchronousRedis] if "busy" in parts else []
     for database in databases:
         with started(create(database, f"{database.recipe}-busy")) as cluster:
             for is_busy in [False, True] * bench.rounds:

@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.harness import Failure, Process, Sandbox, free_address, until
+from tests.integration.databases import PASSWORD, Address, Database
+from tests.integration.failover.hosts import Host, Network, send_signal
+from tests.integration.load import History
 
-from .databases import PASSWORD, Address, Database
-from .history import History
-from .hosts import Host, Network, send_signal
-
-RECIPES = Path(__file__).resolve().parents[2] / "examples" / "recipes"
+RECIPES = Path(__file__).resolve().parents[3] / "examples" / "recipes"
 # The default budget of five restarts in ten minutes, with backoff, would end a run after a few kills.
 RESTARTS = """
 [components.{component}.restart]

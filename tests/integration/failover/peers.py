@@ -11,10 +11,9 @@ from functools import partial
 from typing import Any
 
 from tests.compat.harness import until
-
-from .databases import PASSWORD, Address, Postgres, Redis
-from .history import History, Writer
-from .hosts import SUBNET, Host, Network, send_signal
+from tests.integration.databases import PASSWORD, Address, Postgres, Redis, SynchronousRedis
+from tests.integration.failover.hosts import SUBNET, Host, Network, send_signal
+from tests.integration.load import History, Writer
 
 WRITE_PAUSE_S = 0.01
 WRITE_TIMEOUT_S = 10
@@ -82,7 +81,9 @@ def sentinel_failovers(hosts: list[Host], settings: list[str], count: int) -> li
     seconds = []
     history = History(hosts[0].directory / "sentinel-history.jsonl")
     for port in ports:
-        with Writer(history, "sentinel", Redis, partial(primary, port), WRITE_PAUSE_S, WRITE_TIMEOUT_S):
+        with Writer(
+            history, "sentinel", SynchronousRedis, partial(primary, port), WRITE_PAUSE_S, WRITE_TIMEOUT_S
+        ):
             history.wait_for_write(time.monotonic() + random.uniform(0, 1))
             host = next(host for host in hosts if host.address == primary(port)[0])
             send_signal(host.pids("--full", f"^redis-server .*:{port}"), signal.SIGKILL)

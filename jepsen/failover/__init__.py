@@ -1,1 +1,0 @@
-"""Chaos test and benchmarks of the Redis and PostgreSQL recipes. Start them with jepsen/run-failover."""
