@@ -1,7 +1,8 @@
 //! Checks and renders the templates of service files, within limits.
 //!
 //! The command line checks a template and an agent renders it. Both apply the limits, because a client of the API can
-//! store any text as a template.
+//! store any text as a template. No limit covers the nesting of the values that a template builds while it runs, for which
+//! MiniJinja has no hook.
 
 mod nesting;
 

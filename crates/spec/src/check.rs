@@ -15,9 +15,13 @@ pub fn path(component: &str, field: &str) -> String {
     }
 }
 
-/// Returns the first syntax error of each template, with its line.
+/// Returns the first syntax error of each template, with its line. Compiles none of a specification that validation
+/// refuses for its size.
 pub fn templates(spec: &v1::Spec, document: &Document) -> Vec<FieldError> {
     let mut errors = Vec::new();
+    if prost::Message::encoded_len(spec) > types::limits::SPEC_BYTES {
+        return errors;
+    }
     for (component, spec) in parts(spec) {
         for (name, file) in &spec.files {
             if let Err(jinja::SyntaxError { line: number, detail }) = jinja::check(&file.template) {

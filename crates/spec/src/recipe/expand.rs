@@ -48,15 +48,19 @@ impl Expander<'_> {
             .to_vec();
         let mut is_changed = false;
         for index in 0..components.len() {
-            let is_too_many = components.len() > RECIPE_ENTRIES;
+            // Validation reports a smaller excess, along with the other errors.
+            if components.len() > RECIPE_ENTRIES {
+                let text = format!(
+                    "must be at most {}, got {}",
+                    types::limits::COMPONENTS,
+                    components.len()
+                );
+                return Err(document.locate(FieldError::new("components", text)));
+            }
             let (name, own) = &mut components[index];
             let Some(reference) = take(own, "recipe") else {
                 continue;
             };
-            if is_too_many {
-                let text = format!("there are more than {RECIPE_ENTRIES}");
-                return Err(document.locate(FieldError::new("components", text)));
-            }
             let path = child("components", name);
             let recipe = self
                 .admit(&reference, own)

@@ -69,6 +69,11 @@ fn wide_and_repetitive_files_are_refused() {
             format!("- [{}]", "a, ".repeat(200_000)),
             "longer than 512 KiB",
         ),
+        (
+            Yaml,
+            format!("components:\n{}", numbered(24_000, |n| format!(" c{n}:\n"))),
+            "components: must be at most 32",
+        ),
         (Toml, "\n".repeat(100_001), "more than 100000 lines"),
         (
             Toml,
