@@ -29,7 +29,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use env::Env;
 
-use node::{Config, Core};
+use node::Config;
 use parking_lot::Mutex;
 use proto::peer::SnapshotReport;
 use repository::{Cause, Error, HashCache, Keys, Repository, Scheduler, Store};

@@ -7,7 +7,7 @@ use machine::command::{KeyValue, Restore, RestoreFill, RestoreImport, RestoreSte
 use machine::outcome::{Empty, RefusalKind};
 use machine::record::kv::KvRecord;
 use machine::record::meta;
-use node::{Core, ServerError};
+use node::ServerError;
 use proto::v1;
 use proto::v1::import_namespace_request::Step;
 use tonic::Status;

@@ -14,7 +14,7 @@ use machine::record::{kv, state};
 use node::Core;
 use node::disk_guard::DiskGuard;
 use repository::{Cause, Error, Manifest, Progress, QueuePosition, Revision, Stage, Upload};
-use storage::{Checkpoint, PartitionStore};
+use storage::Checkpoint;
 use telemetry::Span;
 use types::PartitionId;
 use types::Slot;

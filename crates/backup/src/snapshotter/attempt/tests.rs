@@ -6,6 +6,7 @@ use futures::FutureExt;
 use machine::record::Space;
 use machine::record::key::{self, Kind};
 use prost::Message;
+use storage::PartitionStore;
 use storage::rocks::{Options, Partitions};
 use types::ReplicaId;
 
