@@ -251,7 +251,13 @@ impl ControllerLinks {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(controller = address, %error, "controller rejected this host");
+                    if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+                        tracing::warn!(
+                            controller = address,
+                            %error,
+                            "controller rejected this host; retrying, and instances keep running"
+                        );
+                    }
                 }
             }
             if started.elapsed() > BACKOFF_MAX {
@@ -309,7 +315,7 @@ impl ControllerLinks {
                     None => return Ok(()),
                     Some(Some(Inbound::Welcome(welcome))) => {
                         cluster = welcome.cluster_id;
-                        partials = Partials::new(welcome);
+                        partials = Partials::new(cluster);
                         tracing::info!(controller = address, host = welcome.host, "attached");
                     }
                     // Protocol violation: the first message must be the welcome.

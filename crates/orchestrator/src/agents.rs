@@ -25,6 +25,9 @@ use crate::reconciler::ReconcilerState;
 use crate::reconciler::hosts::{HostConnection, RECONNECT_GRACE};
 use heartbeat_grace::HeartbeatGrace;
 
+/// The lowest `HostHello.protocol` that may attach, which is that of the previous release's agents. What needs a higher one
+/// must check the host's hello.
+const OLDEST_PROTOCOL: u32 = 5;
 /// How long a host may take to send its `HostHello`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after the previous message a host counts as silent, unless [`HeartbeatGrace`] adds to that.
@@ -50,6 +53,19 @@ pub fn server(core: Arc<Core>, services: Arc<ReconcilerState>, api: crate::Servi
         heartbeat_grace: Arc::default(),
     };
     AgentsServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES)
+}
+
+/// Refuses an agent that would ignore parts of its assignments. Its host's record stays, as that of any silent host.
+fn check_protocol(hello: &v1::HostHello) -> Result<(), Status> {
+    if hello.protocol >= OLDEST_PROTOCOL {
+        return Ok(());
+    }
+    // The name has not been validated yet, so its length is limited here.
+    Err(Status::failed_precondition(format!(
+        "the agent of host {:.128} speaks protocol {}, but this controller requires protocol {OLDEST_PROTOCOL} or later; \
+         upgrade holdfast on that host and restart its agent",
+        hello.name, hello.protocol
+    )))
 }
 
 /// Registers a host, unless it is already registered with the same attributes. Returns its id.
@@ -126,7 +142,6 @@ async fn receive_messages(
     connection: Arc<HostConnection>,
     mut inbound: Streaming<v1::FromHost>,
 ) {
-    let has_heartbeats = services.hosts.hello(host).is_some_and(|hello| hello.protocol > 0);
     let mut is_silent = false;
     let set_silent = |overdue| {
         let affected = services.hosts.set_silent(host, &connection, overdue);
@@ -145,7 +160,7 @@ async fn receive_messages(
             biased;
             () = connection.closed() => break,
             next = inbound.next() => next,
-            () = tokio::time::sleep(limit), if has_heartbeats => {
+            () = tokio::time::sleep(limit) => {
                 if std::mem::replace(&mut is_silent, true) {
                     tracing::warn!(host, "host stopped sending heartbeats; closing its stream");
                     break;
@@ -323,6 +338,7 @@ impl Agents for Service {
         let Some(What::Hello(hello)) = first.and_then(|first| first.what) else {
             return Err(Status::invalid_argument("the first message must be HostHello"));
         };
+        check_protocol(&hello)?;
         check_rename(&core, &hello).await?;
         let host = register(&core, &self.services, hello.clone()).await?;
         if self.services.hosts.is_superseded(host, &hello) {

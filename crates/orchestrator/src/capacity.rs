@@ -20,7 +20,7 @@ pub(crate) fn is_unplaceable(instance: &Instance) -> bool {
         && (instance.unplaceable || has_unplaceable_text(instance))
 }
 
-/// Below cluster version 14, the only evidence is the stored text, whose wording those versions fix. An instance that
+/// In a record from before cluster version 14, the only evidence is the text, whose wording those versions fix. An instance that
 /// has had a host also keeps a text during its backoff, and while it waits for its volume.
 fn has_unplaceable_text(instance: &Instance) -> bool {
     let text = &instance.text;

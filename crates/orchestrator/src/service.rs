@@ -215,7 +215,7 @@ impl Services for Service {
         let service = self.for_request(&request);
         let request = request.into_inner();
         let service = service.on_behalf_of(request.managed_by.as_ref(), request.take_over)?;
-        let session = self.session(request.session)?;
+        let session = write::request_session(request.session)?;
         let response = apply::apply(&service, request, session).await;
         if let (Ok(response), Ok(call)) = (&response, auth::current()) {
             call.describe_change(apply::describe(response));
@@ -295,11 +295,7 @@ impl Services for Service {
 
     async fn report_load(&self, request: Request<v1::ReportLoadRequest>) -> RpcResult<v1::ServiceResponse> {
         let request = request.into_inner();
-        let mut report = request.report.ok_or_else(|| missing("report"))?;
-        if !planner::Features::at(self.core.map().version()).traffic_by_version {
-            report.versions.clear();
-            report.continues = false;
-        }
+        let report = request.report.ok_or_else(|| missing("report"))?;
         let change = Change::Report(transcode(&report));
         self.change(&request.namespace, &request.name, change).await
     }

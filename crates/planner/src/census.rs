@@ -14,6 +14,7 @@ use service_machine::{
 };
 
 use crate::change::{instances_of, is_leaving, is_remnant, is_up};
+use crate::services::is_replaced_loss;
 use crate::sum::{Greatest, Least, Sum, SumTree, sum, sum_struct};
 
 /// Failed attempts of one `dump` hook after which the backup fails.
@@ -45,7 +46,7 @@ sum_struct! {
         pub(crate) running_hook: usize,
         pub(crate) upgrading: usize,
         pub(crate) converting: usize,
-        /// It has a problem, which is minor if it is an instance that is not ready.
+        /// It has a problem, which is minor if it is an instance that is not ready, or that is lost and has been replaced.
         pub(crate) first_problem: Least<(bool, u32)>,
         /// It runs the hook that adds or removes it.
         pub(crate) first_resharding: Least<u32>,
@@ -282,7 +283,8 @@ impl Basis {
         let runs = |name: &str| task.is_some_and(|task| task.hook == name);
         let is_active = is_wanted && group.stage() == Stage::Active;
         let is_backed_up = Some(group.backup) == self.backup;
-        let is_minor_problem = status.reason_kind() == ReasonKind::InstanceUnready;
+        let is_minor_problem = status.reason_kind() == ReasonKind::InstanceUnready
+            || is_replaced_loss(status.health(), status.reason_kind());
         let has_failed_dump =
             task.is_some_and(|task| Some(task.backup) == self.backup && task.failures >= DUMP_ATTEMPTS);
         let runs_hook =

@@ -90,7 +90,7 @@ impl<'a> Pass<'a> {
     }
 
     pub(crate) fn finish(self, hosts: &HostView, mut outcome: Outcome) -> ServicePlan {
-        let Snapshot { all, limits, .. } = self.snapshot;
+        let all = self.snapshot.all;
         let transition = self.transition;
         for at_ms in transition.wake_ms.into_iter().chain(self.gates.wake_ms) {
             outcome.plan.wake(at_ms);
@@ -123,7 +123,7 @@ impl<'a> Pass<'a> {
             status.set_health(Health::Degraded);
             reasons.insert(0, unreadable);
         }
-        reason::explain(&mut status, &reasons, limits);
+        reason::explain(&mut status, &reasons);
 
         step.status = (status != all.service.status).then_some(status);
         step.operations.splice(..0, transition.operations);

@@ -12,7 +12,6 @@ pub mod change;
 pub mod components;
 mod driver;
 pub mod entities;
-mod features;
 pub mod input;
 pub mod membership;
 pub mod placement;
@@ -32,7 +31,6 @@ mod testing;
 pub mod zones;
 
 pub use balance::{LeaderTransfer, plan_leaders};
-pub use features::Features;
 pub use input::{ObservedCluster, ObservedPartition, PlacementPolicy};
 pub use membership::{GroupMembership, MembershipChange, next_change};
 pub use placement::{Step, plan_placement};

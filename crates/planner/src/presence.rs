@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use machine::record::meta::{ClusterMap, Node, Presence};
 use types::NodeId;
-use types::epoch::ZONES_SINCE;
 use types::limits::PROBATION_MS;
 
 /// For each reachable node, the time since it last heard from each of its silent peers, in milliseconds.
@@ -29,9 +28,6 @@ impl PresenceTracker {
         leader: NodeId,
         now_ms: u64,
     ) -> Vec<(NodeId, Presence)> {
-        if map.version() < ZONES_SINCE {
-            return Vec::new();
-        }
         let probation_ms = map
             .replace_after_ms()
             .map_or(PROBATION_MS, |time_ms| time_ms.min(PROBATION_MS));
@@ -90,10 +86,7 @@ mod tests {
             ..Node::default()
         };
         ClusterMap {
-            cluster: Some(Cluster {
-                version: ZONES_SINCE.0,
-                ..Cluster::default()
-            }),
+            cluster: Some(Cluster::default()),
             nodes: (1..).zip(presences).map(node).collect(),
             ..ClusterMap::default()
         }

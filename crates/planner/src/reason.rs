@@ -3,8 +3,6 @@
 use service_machine::guard::NO_PERMIT;
 use service_machine::{ReasonKind, Status, truncate_text};
 
-use crate::services::ServiceLimits;
-
 /// One obstacle. Instances and waves are given by the names that users see.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum Reason {
@@ -121,6 +119,25 @@ pub(crate) enum Reason {
         "no primary: only instances with the priority `never` are left; wait for another, or change `roles.priorities`"
     )]
     NoEligiblePrimary,
+    #[error(
+        "the primary {0} is down, and too few replicas are available for a failover; bring a host back, or force a \
+         promotion once its host counts as lost"
+    )]
+    PrimaryDown(String),
+    #[error(
+        "commits may wait, because {primary} needs acknowledgements from {required} of its replicas, and {reachable} can be \
+         reached; bring a host back, or run `holdfast instance replace` on a lost instance"
+    )]
+    MissingAcks {
+        primary: String,
+        required: u32,
+        reachable: usize,
+    },
+    #[error(
+        "no primary: {0} has restarted without its data, and has no replica; bring its volume back, or restore the service \
+         with `holdfast service backup restore`"
+    )]
+    DataLost(String),
     #[error("{0} has the priority `never`, and hands over as soon as another instance has caught up")]
     IneligiblePrimary(String),
     #[error("no primary: {0}, and failover is suspended for maintenance")]
@@ -194,29 +211,32 @@ impl Reason {
             | Reason::StalePrimary { .. }
             | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary
+            | Reason::PrimaryDown(_)
+            | Reason::DataLost(_)
             | Reason::IneligiblePrimary(_)
             | Reason::AwaitingRoles
             | Reason::SwitchoverFailed(_) => ReasonKind::NoPrimary,
-            Reason::ReplacedMember { .. } | Reason::HostsCutOff(_) => ReasonKind::HostUnreachable,
+            Reason::ReplacedMember { .. } | Reason::MissingAcks { .. } | Reason::HostsCutOff(_) => {
+                ReasonKind::HostUnreachable
+            }
 
             Reason::Instance { kind, .. } | Reason::Stored { kind, .. } => *kind,
         }
     }
 }
 
-/// The text of some reasons, and the kind of the first, as far as the cluster version can store it.
-pub(crate) fn render(reasons: &[Reason], limits: &ServiceLimits) -> (String, ReasonKind) {
+/// The text of some reasons, and the kind of the first.
+pub(crate) fn render(reasons: &[Reason]) -> (String, ReasonKind) {
     let texts: Vec<String> = reasons.iter().map(Reason::to_string).collect();
-    let first = reasons.first().filter(|_| limits.features.typed_reasons);
     (
         truncate_text(&texts.join("; ")),
-        first.map_or(ReasonKind::Unspecified, Reason::kind),
+        reasons.first().map_or(ReasonKind::Unspecified, Reason::kind),
     )
 }
 
 /// Replaces the reason of a service or a group.
-pub(crate) fn explain(status: &mut Status, reasons: &[Reason], limits: &ServiceLimits) {
-    let (text, kind) = render(reasons, limits);
+pub(crate) fn explain(status: &mut Status, reasons: &[Reason]) {
+    let (text, kind) = render(reasons);
     status.reason = text;
     status.set_reason_kind(kind);
 }

@@ -92,7 +92,7 @@ pub(crate) fn advance(snapshot: Snapshot<'_>, gates: &Gates, status: &mut Status
             }
             transition.notice = transition.notice.take().or_else(|| failure_before(all, rollout));
         }
-        None if is_proven && snapshot.limits.features.stable_schemas && !all.schemas.declared.is_empty() => {
+        None if is_proven && !all.schemas.declared.is_empty() => {
             status.schemas.clone_from(&all.schemas.declared)
         }
         None => {}

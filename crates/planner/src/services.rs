@@ -96,6 +96,7 @@ pub use plan::{ServiceLimits, ServicePlan};
 pub use rebalance::{Move, Rebalance, propose_moves};
 use sites::SiteCounts;
 pub use sites::{is_cut_off, join_sites};
+pub(crate) use status::is_replaced_loss;
 
 /// Delay before rechecking a host that is at its start or stop limit. Polling is needed because a service is
 /// not notified when other services' instances finish starting or stopping.
@@ -173,9 +174,7 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
         ..
     } = draft.finish();
     step.load = (size.load != all.load).then(|| Box::new(size.load));
-    if limits.features.volumes {
-        volumes::plan_ungrouped_volumes(input, &mut plan);
-    }
+    volumes::plan_ungrouped_volumes(input, &mut plan);
     let draining = input.hosts.roster().draining();
     let instances = all.instances.iter().filter(|instance| needs_move(instance));
     let hosts = instances.map(|instance| instance.host);
@@ -230,7 +229,7 @@ pub(crate) fn plan_group(
         step,
         mut plan,
     } = draft.finish();
-    reason::explain(&mut status, &problems, limits);
+    reason::explain(&mut status, &problems);
     let next = Group {
         status,
         version: directive.version,

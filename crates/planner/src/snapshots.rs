@@ -31,7 +31,6 @@ use machine::record::snapshot::{
     Assign, Cause, Change, Fail, Failure, FailureCause, Finish, JobState, LatestSnapshot, RunningAttempt,
     Snapshots, Task, TaskAssignment, TaskFailure,
 };
-use types::epoch::PARTIAL_SETS_SINCE;
 use types::{NamespaceId, NodeId, PartitionId, ReplicaId};
 
 use crate::input::{ObservedCluster, ObservedPartition};
@@ -230,16 +229,10 @@ impl<'a> SnapshotPlanner<'a> {
         self.fail(task, node, FailureCause::NodeLost, text);
     }
 
-    /// For how long a task's partition has had no leader, if the cluster can take a set without it.
+    /// For how long a task's partition has had no leader.
     fn leaderless_ms(&self, task: &Task) -> Option<u64> {
-        let found = self
-            .input
-            .partitions
-            .leaderless_ms
-            .get(&PartitionId(task.partition));
-        found
-            .copied()
-            .filter(|_| self.input.map.version() >= PARTIAL_SETS_SINCE)
+        let leaderless_ms = &self.input.partitions.leaderless_ms;
+        leaderless_ms.get(&PartitionId(task.partition)).copied()
     }
 
     /// Fails a waiting task whose partition has no quorum, whatever its backoff and the limits.

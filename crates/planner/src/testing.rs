@@ -4,10 +4,9 @@ pub mod agent;
 pub mod programs;
 pub mod random;
 
-use machine::command::{Batch, batch_format};
+use machine::command::{BATCH_FORMAT, Batch};
 use machine::outcome::CommandResult;
 use machine::{Command, LogPosition, MemView};
-use types::epoch::{CLUSTER_VERSION, ClusterVersion};
 
 /// The state of one partition.
 #[derive(Default)]
@@ -17,8 +16,6 @@ pub struct Partition {
     index: u64,
     /// Number of commands that skip the invariant check between two that run it.
     pub skipped_checks: u64,
-    /// The cluster version, if it is not the newest. A command that needs a later one fails the test.
-    pub version: Option<ClusterVersion>,
 }
 
 impl Partition {
@@ -31,19 +28,19 @@ impl Partition {
     /// state machine's invariants. The check is far slower than the command, so long tests set
     /// `skipped_checks`.
     pub fn apply(&mut self, clock_ms: u64, command: Command) -> Option<CommandResult> {
+        self.apply_in_format(BATCH_FORMAT, clock_ms, command)
+    }
+
+    /// Like [`Partition::apply`], for a batch of the given format.
+    pub fn apply_in_format(
+        &mut self,
+        format: u32,
+        clock_ms: u64,
+        command: Command,
+    ) -> Option<CommandResult> {
         self.index += 1;
-        let version = self.version.unwrap_or(CLUSTER_VERSION);
-        if self.version.is_some() {
-            let properties = service_machine::MACHINE
-                .properties(&command)
-                .expect("the command is known");
-            assert!(
-                properties.min_cluster_version <= version,
-                "{command:?} needs a later cluster version"
-            );
-        }
         let batch = Batch {
-            format: batch_format(version),
+            format,
             clock_ms,
             wall_ms: clock_ms,
             commands: vec![command],

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use machine::record::meta::{ClusterMap, Node, NodeState, Partition, Presence};
-use types::epoch::ZONES_SINCE;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::{HIGH_REPLICATION_FACTOR, REPLICATION_FACTOR};
 use types::{NodeId, PartitionId};
@@ -149,7 +148,7 @@ impl VoterTargets {
                 .filter(|node| node.presence() != Presence::Lost)
                 .count();
         }
-        let most = if map.version() >= ZONES_SINCE && suit_five_voters(active.clone()) {
+        let most = if suit_five_voters(active.clone()) {
             HIGH_REPLICATION_FACTOR
         } else {
             REPLICATION_FACTOR.min(nodes)

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod daemon;
 pub mod demo;
 pub mod etcd;
+pub mod fake_agent;
 pub mod http;
 pub mod load;
 pub mod native;

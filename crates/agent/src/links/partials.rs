@@ -4,20 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proto::v1::to_host::What as Inbound;
-use proto::v1::{HostFacts, HostOrders, HostWelcome};
+use proto::v1::{HostFacts, HostOrders};
 
 /// The last full state of each service in both directions, by key space id.
 #[derive(Default)]
 pub(super) struct Partials {
-    welcome: HostWelcome,
+    /// The id of the controller's cluster.
+    cluster: u64,
     assignments: BTreeMap<u32, HostOrders>,
     reports: BTreeMap<u32, Arc<HostFacts>>,
 }
 
 impl Partials {
-    pub(super) fn new(welcome: HostWelcome) -> Partials {
+    pub(super) fn new(cluster: u64) -> Partials {
         Partials {
-            welcome,
+            cluster,
             ..Partials::default()
         }
     }
@@ -42,9 +43,11 @@ impl Partials {
         let is_own = report
             .origin
             .as_ref()
-            .is_some_and(|origin| origin.cluster_id == self.welcome.cluster_id);
+            .is_some_and(|origin| origin.cluster_id == self.cluster);
         let previous = self.reports.insert(report.space, report.clone());
-        let previous = previous.filter(|_| is_own && self.welcome.accepts_partial);
+        if !is_own {
+            return (**report).clone();
+        }
         previous
             .and_then(|previous| report.changes_since(&previous))
             .unwrap_or_else(|| (**report).clone())

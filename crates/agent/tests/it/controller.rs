@@ -31,6 +31,9 @@ pub struct ControllerState {
     pub hello: Option<HostHello>,
     pub facts: BTreeMap<u32, HostFacts>,
     pub heartbeats: u32,
+    /// Whether hosts are refused when they attach, and how often that has happened.
+    pub refuses: bool,
+    pub refusals: u32,
     /// The last log chunk received.
     pub log: Vec<u8>,
     /// The latest message for each service, replayed to streams that attach later.
@@ -38,6 +41,38 @@ pub struct ControllerState {
     streams: Vec<UnboundedSender<Result<ToHost, Status>>>,
     /// Messages on streams that attached in an earlier epoch are ignored.
     epoch: u64,
+}
+
+impl ControllerState {
+    /// Stores a report, or applies a partial one to the previous one.
+    fn record(&mut self, report: HostFacts) {
+        if !report.partial {
+            self.facts.insert(report.space, report);
+            return;
+        }
+        let known = self
+            .facts
+            .get_mut(&report.space)
+            .expect("a full report came first");
+        known.lease_request = report.lease_request;
+        for fact in &mut known.instances {
+            if let Some(changed) = report
+                .instances
+                .iter()
+                .find(|other| other.instance == fact.instance)
+            {
+                fact.clone_from(changed);
+            }
+            let moved = report
+                .positions
+                .iter()
+                .find(|moved| moved.instance == fact.instance);
+            if let Some((moved, role)) = moved.zip(fact.role.as_mut()) {
+                role.position = moved.position;
+                role.applied = moved.applied;
+            }
+        }
+    }
 }
 
 /// A fake controller. Stops when dropped.
@@ -100,6 +135,13 @@ impl Controller {
         .await;
     }
 
+    /// Ends all streams, and refuses hosts until `refuses` is cleared.
+    pub fn refuse_hosts(&self) {
+        let mut state = self.state.lock().expect("not poisoned");
+        state.refuses = true;
+        state.streams.clear();
+    }
+
     /// Discards the status reports of the streams attached so far, including those still in flight.
     pub fn discard_reports(&self) {
         let mut state = self.state.lock().expect("not poisoned");
@@ -149,10 +191,14 @@ impl Agents for Service {
         let welcome = HostWelcome {
             host: 1,
             cluster_id: self.cluster,
-            accepts_partial: false,
+            accepts_partial: true,
         };
         let _ = sender.send(Ok(message(What::Welcome(welcome))));
         let mut state = self.state.lock().expect("not poisoned");
+        if state.refuses {
+            state.refusals += 1;
+            return Err(Status::failed_precondition("upgrade this agent"));
+        }
         for what in state.sent.values() {
             let _ = sender.send(Ok(message(what.clone())));
         }
@@ -168,7 +214,7 @@ impl Agents for Service {
                     _ if state.epoch != epoch => {}
                     None => state.heartbeats += 1,
                     Some(HostMessage::Hello(hello)) => state.hello = Some(hello),
-                    Some(HostMessage::Facts(facts)) => drop(state.facts.insert(facts.space, facts)),
+                    Some(HostMessage::Facts(facts)) => state.record(facts),
                     Some(HostMessage::Log(chunk)) => state.log = chunk.text,
                     Some(HostMessage::Answer(_)) => {}
                 }

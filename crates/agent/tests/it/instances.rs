@@ -154,6 +154,28 @@ async fn launch_beyond_capacity_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn refused_agent_keeps_its_instances_and_attaches_once_it_may() {
+    let host = TestHost::start().await;
+    host.assign(1, vec![order(1, 1, SCRIPT)]);
+    host.wait(1, (1, ProcessRunning, true)).await;
+    host.controller.refuse_hosts();
+    host.wait_for_state("the agent keeps trying", |state| {
+        (state.refusals >= 3).then_some(())
+    })
+    .await;
+    host.controller.discard_reports();
+    host.controller.state.lock().expect("not poisoned").refuses = false;
+    host.wait(1, (1, ProcessRunning, true)).await;
+    assert_eq!(
+        host.read(1, "said").await.lines().count(),
+        1,
+        "it was started again"
+    );
+    host.assign(2, vec![]);
+    host.wait_empty().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn stale_leader_is_fenced() {
     let mut host = TestHost::start().await;
     let older = crate::controller::Controller::start("127.0.0.1:0", 9).await;

@@ -27,15 +27,13 @@ pub(super) fn all_hosts(hosts: &Hosts, space: &KeySpace, records: &ServiceRecord
     all.map(|host| (host, None)).collect()
 }
 
-/// Sends assignments to the `targets`. `restarts_locally` says whether the cluster version can record the agents' own
-/// restarts.
+/// Sends assignments to the `targets`.
 pub(super) fn send(
     hosts: &Hosts,
     space: &KeySpace,
     records: &ServiceRecords,
     residents: &Residents,
     targets: ChangedHosts,
-    restarts_locally: bool,
 ) {
     for (host, groups) in targets {
         let Some(connection) = hosts.connection(host) else {
@@ -43,13 +41,10 @@ pub(super) fn send(
         };
         let groups = groups.as_ref().filter(|_| connection.has_assignment(space.id.0));
         let hello = hosts.hello(host);
-        let mut assigned = match groups.zip(hello.as_ref().filter(|hello| hello.accepts_partial)) {
+        let assigned = match groups.zip(hello.as_ref().filter(|hello| hello.accepts_partial)) {
             Some((groups, hello)) => for_groups(space, records, host, hello, groups),
             None => for_host(space, records, residents, host, hello.as_ref()),
         };
-        for order in assigned.orders.iter_mut().filter(|_| !restarts_locally) {
-            order.restarts = None;
-        }
         if assigned.partial {
             connection.send_partial(assigned);
         } else {
@@ -141,13 +136,10 @@ pub(super) fn for_host(
     let assigned: Vec<Assignment> = on_host
         .filter_map(|instance| assignment(records, instance))
         .collect();
-    let mut orders: Vec<v1::Order> = assigned
+    let orders: Vec<v1::Order> = assigned
         .iter()
         .map(|assignment| order(&space.name, records, assignment, is_kubernetes))
         .collect();
-    if hello.is_some_and(|hello| hello.protocol == 0) {
-        orders.extend(retaining_orders(records, host));
-    }
     let groups = || orders.iter().filter_map(|order| order.group.as_ref());
     let discovered: BTreeSet<&String> = groups().flat_map(|group| &group.discover).collect();
     let all = discovered
@@ -231,26 +223,6 @@ fn fence(records: &ServiceRecords) -> v1::Fence {
         owner_epoch: records.service.owner.as_ref().map_or(0, |owner| owner.epoch),
         generation: records.service.generation,
     }
-}
-
-/// An agent of protocol 0 erases whatever is not assigned, so its retained volumes are assigned as stopped instances.
-fn retaining_orders(records: &ServiceRecords, host: u64) -> impl Iterator<Item = v1::Order> {
-    let is_unused = move |directory: u64| {
-        records
-            .instance(directory)
-            .is_none_or(|instance| instance.host != host)
-    };
-    let retained = records
-        .volumes
-        .iter()
-        .filter(move |volume| volume.id.host == host && !volume.released && is_unused(volume.id.directory));
-    retained.map(|volume| v1::Order {
-        instance: volume.id.directory,
-        incarnation: 1,
-        ordinal: volume.ordinal,
-        launch: records.spec().map(|spec| transcode(&spec.launch)),
-        ..v1::Order::default()
-    })
 }
 
 fn order(

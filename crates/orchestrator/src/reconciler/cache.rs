@@ -14,7 +14,6 @@ use machine::record::{Space, kv};
 use machine::{Query, View, ViewError, execute_query};
 use node::KeySpace;
 use planner::components::ComponentPlanner;
-use planner::services::ServiceLimits;
 use prost::Message;
 use service_machine::change::PLANS;
 use service_machine::group::GROUPS;
@@ -45,8 +44,6 @@ pub(super) struct ServiceCache {
     pub(super) committed: Option<Reconcile>,
     /// The hosts whose assignments may have changed since they were last sent; `None` for all.
     pub(super) changed_hosts: Option<ChangedHosts>,
-    /// The limits under which the assignments were last sent.
-    limits: Option<ServiceLimits>,
     /// The task that is writing a backup's manifest.
     pub(super) manifest: Option<JoinHandle<()>>,
     pub(super) errands: super::errands::Errands,
@@ -154,11 +151,8 @@ impl ServiceCache {
         hosts: &Hosts,
         space: &KeySpace,
         arrived: BTreeSet<u64>,
-        limits: ServiceLimits,
     ) -> ChangedHosts {
-        let has_same_limits = self.limits.replace(limits) == Some(limits);
-        let changed = self.changed_hosts.replace(ChangedHosts::new());
-        let Some(mut targets) = changed.filter(|_| has_same_limits) else {
+        let Some(mut targets) = self.changed_hosts.replace(ChangedHosts::new()) else {
             return all_hosts(hosts, space, &self.records);
         };
         let service = space.id.0;

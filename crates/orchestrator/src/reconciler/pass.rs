@@ -242,20 +242,16 @@ impl ReconcilePass<'_> {
             apply = allowed;
         }
         // With an initiator, the rollout is a change plan and follows its waves.
-        let initiator = self
-            .limits()
-            .features
-            .change_plans
-            .then(|| match apply.principal.as_str() {
-                "" => Initiator::anonymous(),
-                subject => Initiator {
-                    subject: subject.to_owned(),
-                    groups: Vec::new(),
-                    class: class::INFRASTRUCTURE.to_owned(),
-                },
-            });
+        let initiator = match apply.principal.as_str() {
+            "" => Initiator::anonymous(),
+            subject => Initiator {
+                subject: subject.to_owned(),
+                groups: Vec::new(),
+                class: class::INFRASTRUCTURE.to_owned(),
+            },
+        };
         let command = ServiceCommand {
-            initiator,
+            initiator: Some(initiator),
             ..Change::Apply(Box::new(apply)).into()
         };
         let written = self.write(command).await;
@@ -324,17 +320,9 @@ impl ReconcilePass<'_> {
         let records = &cache.records;
         let hosts = &self.state.hosts;
         let service = self.space.id.0;
-        let limits = self.limits();
         let send = |records: &ServiceRecords, residents: &Residents| {
             let targets = assignments::all_hosts(hosts, self.space, records);
-            assignments::send(
-                hosts,
-                self.space,
-                records,
-                residents,
-                targets,
-                limits.features.local_restarts,
-            );
+            assignments::send(hosts, self.space, records, residents, targets);
         };
         send(records, &cache.residents);
         let now_ms = self.clock_ms();
@@ -345,7 +333,7 @@ impl ReconcilePass<'_> {
             now_ms,
             wall_ms: self.core.env().clock.wall_ms(),
         };
-        let mut plan = plan_service(input, &limits);
+        let mut plan = plan_service(input, &ServiceLimits::default());
         if injected_bug::is_enabled(InjectedBug::OrdersBeforeStep)
             && let Some(step) = &plan.step
         {
@@ -367,23 +355,14 @@ impl ReconcilePass<'_> {
         let space = self.space.clone();
         let now_ms = self.clock_ms();
         let wall_ms = self.core.env().clock.wall_ms();
-        let limits = self.limits();
         let changes = state.hosts.take_changes(space.id.0);
         let hosts = state
             .hosts
             .observe_service(self.core, &space, cache.records.spec());
         let planning = self.core.env().blocking.run(move || {
-            let targets = cache.take_targets(&state.hosts, &space, changes.arrived, limits);
+            let targets = cache.take_targets(&state.hosts, &space, changes.arrived);
             let records = &cache.records;
-            let restarts_locally = limits.features.local_restarts;
-            assignments::send(
-                &state.hosts,
-                &space,
-                records,
-                &cache.residents,
-                targets,
-                restarts_locally,
-            );
+            assignments::send(&state.hosts, &space, records, &cache.residents, targets);
             let input = ComponentInput {
                 records,
                 hosts,
@@ -391,7 +370,7 @@ impl ReconcilePass<'_> {
                 now_ms,
                 wall_ms,
             };
-            (cache.planner.plan(input, &limits), cache)
+            (cache.planner.plan(input, &ServiceLimits::default()), cache)
         });
         let (mut plan, cache) = planning
             .await
@@ -417,13 +396,6 @@ impl ReconcilePass<'_> {
         let delay = self.next_pass(slot, plan.wake_ms, now_ms);
         let is_polling = plan.finished_backup.is_some();
         Ok(if is_polling { delay.min(RETRY_DELAY) } else { delay })
-    }
-
-    fn limits(&self) -> ServiceLimits {
-        ServiceLimits {
-            features: planner::Features::at(self.core.map().version()),
-            ..ServiceLimits::default()
-        }
     }
 
     /// The delay until the planner's wake-up time, or until a disconnected host becomes unreachable.

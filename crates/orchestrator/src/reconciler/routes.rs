@@ -7,7 +7,6 @@ use machine::record::meta::{Change, ClaimRoutes, RouteClaims, grant_routes};
 use node::{Core, KeySpace, ServerError, meta_command};
 use service_machine::{ServiceRecords, Spec};
 use types::PartitionId;
-use types::epoch::APPLICATIONS_SINCE;
 use types::limits::CLAIMED_ADDRESSES;
 
 /// The addresses that a service claims. Of a component's shards, the first stands for all.
@@ -29,7 +28,7 @@ pub(super) fn next_step(
     let index = map
         .namespaces
         .binary_search_by(|other| other.name.as_str().cmp(&space.name));
-    let service = &map.namespaces[index.ok().filter(|_| map.version() >= APPLICATIONS_SINCE)?];
+    let service = &map.namespaces[index.ok()?];
     let spec = records.spec()?;
     // The first claims of services from an earlier release come in any order, so each is dated by its oldest version.
     let with_time = |address: String| {

@@ -28,16 +28,10 @@ use crate::reconciler::hosts::{HostConnection, PendingSession};
 const USAGE_CONCURRENCY: usize = 256;
 
 impl Service {
-    /// The connection of a host whose agent answers queries.
-    pub(super) fn queryable_host(&self, host: u64) -> Result<Arc<HostConnection>, Status> {
-        let hosts = &self.services.hosts;
+    /// The connection of a host that is attached to this controller.
+    pub(super) fn attached_host(&self, host: u64) -> Result<Arc<HostConnection>, Status> {
         let detached = || Status::unavailable(format!("host {host} is not attached to this controller"));
-        let connection = hosts.connection(host).ok_or_else(detached)?;
-        if hosts.hello(host).is_none_or(|hello| hello.protocol < 5) {
-            let text = format!("the agent of host {host} is too old for this; upgrade it");
-            return Err(Status::failed_precondition(text));
-        }
-        Ok(connection)
+        self.services.hosts.connection(host).ok_or_else(detached)
     }
 }
 
@@ -62,7 +56,7 @@ impl v1::instance_access_server::InstanceAccess for Service {
                 "instance {id} is not running"
             )));
         }
-        let connection = self.queryable_host(instance.host)?;
+        let connection = self.attached_host(instance.host)?;
 
         let session = self.core.env().rng.nonzero();
         let hung_up = CancellationToken::new();
@@ -121,7 +115,7 @@ impl v1::instance_access_server::InstanceAccess for Service {
         let hosts: BTreeSet<u64> = running.map(|instance| instance.host).collect();
         let space = space.id.0;
         let ask = |host: u64| async move {
-            let answer = self.queryable_host(host).ok()?.query(What::Usage(space)).await?;
+            let answer = self.attached_host(host).ok()?.query(What::Usage(space)).await?;
             Some(answer.usage)
         };
         let answers = stream::iter(hosts).map(ask).buffer_unordered(USAGE_CONCURRENCY);

@@ -9,7 +9,6 @@ use service_machine::managed::{Requester, Verdict};
 use service_machine::volume::DesiredChange;
 use service_machine::{Change, ServiceCommand, ServiceRecords, Spec};
 use types::PartitionId;
-use types::epoch::AUTH_SINCE;
 
 use super::secret::recorded_principal;
 use super::write::{FirstAttempt, deleted_since};
@@ -24,7 +23,7 @@ pub(super) async fn apply(
     session: Option<v1::Session>,
 ) -> Result<v1::ApplyServiceResponse, ServerError> {
     let written: Spec = request.spec.as_ref().map(transcode).unwrap_or_default();
-    let mut spec = validated_spec(&service.core, request.spec.unwrap_or_default())?;
+    let mut spec = validated_spec(request.spec.unwrap_or_default())?;
     let namespace = namespace_or_default(&request.namespace);
     let name = service_space(namespace, &request.name);
     let space = match service.core.find_key_space(&name).await {
@@ -51,11 +50,7 @@ pub(super) async fn apply(
         spec,
         version: request.version,
         create_only: request.create_only,
-        principal: if service.core.map().version() >= AUTH_SINCE {
-            recorded_principal()
-        } else {
-            String::new()
-        },
+        principal: recorded_principal(),
         rotation: String::new(),
     };
     let mut response = predicted_response(current.as_ref(), api_spec);
@@ -150,7 +145,7 @@ async fn commit(
     is_new: bool,
     session: Option<v1::Session>,
 ) -> Result<u64, ServerError> {
-    let copy = (is_new && service.has_sites()).then(|| policy_copy(&service.core.map(), space));
+    let copy = is_new.then(|| policy_copy(&service.core.map(), space));
     let command = ServiceCommand {
         policies: copy.clone(),
         ..Change::Apply(Box::new(apply)).into()
@@ -245,13 +240,10 @@ fn replaces(before: Option<&v1::Spec>, after: Option<&v1::Spec>) -> bool {
 }
 
 /// Fills in the defaults and validates the specification.
-pub(super) fn validated_spec(core: &node::Core, api_spec: v1::Spec) -> Result<Spec, ServerError> {
+pub(super) fn validated_spec(api_spec: v1::Spec) -> Result<Spec, ServerError> {
     let mut spec = transcode::<v1::Spec, Spec>(&api_spec).with_defaults();
     // With it, a service would escape the guard and delete itself.
     spec.drill = None;
-    if !planner::Features::at(core.map().version()).local_restarts {
-        spec.limit_restarts();
-    }
     let mut errors = spec.validate();
     errors.extend(spec.task.as_ref().and_then(|task| task.schedule().err()));
     if errors.is_empty() {

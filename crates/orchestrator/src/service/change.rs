@@ -170,7 +170,7 @@ impl Service {
         let old = records.spec().ok_or_else(|| view::not_found(space))?;
         let scaled = records.service.scaled;
         if let Some(spec) = request.spec {
-            let mut new = apply::validated_spec(&self.core, spec)?;
+            let mut new = apply::validated_spec(spec)?;
             let namespace = namespace_or_default(&request.namespace);
             self.pin_secrets(namespace, &mut new, Some(&transcode(old)))
                 .await?;

@@ -19,7 +19,6 @@ use service_machine::guard::{DENIED, GUARD, Gate, GuardState, Initiator, Tally, 
 use service_machine::policy::{Budgets, Quantity};
 use service_machine::{Change, ServiceRecords};
 use tonic::{Request, Response};
-use types::epoch::SITES_SINCE;
 use types::id::check_subject;
 
 use super::{Service, refused, view};
@@ -42,20 +41,6 @@ fn in_service(mut error: ServerError, space: &KeySpace) -> ServerError {
 }
 
 impl Service {
-    /// Whether all nodes support sites, change plans and the guard.
-    pub(super) fn has_sites(&self) -> bool {
-        self.core.map().version() >= SITES_SINCE
-    }
-
-    /// Fails as a command would that needs [`SITES_SINCE`].
-    pub(super) fn require_sites(&self) -> Result<(), ServerError> {
-        self.has_sites()
-            .then_some(())
-            .ok_or_else(|| ServerError::Unavailable {
-                text: format!("requires cluster version {SITES_SINCE}; upgrade all nodes"),
-            })
-    }
-
     /// The initiator of the current request.
     pub(super) fn initiator(&self) -> Initiator {
         let caller = || auth::current().map_or_else(|_| Initiator::anonymous(), |call| call.initiator());
@@ -82,9 +67,6 @@ impl Service {
 
     /// Fails unless the guard of every service with an instance on `hosts` lets the caller drain them.
     pub(crate) async fn check_drain(&self, hosts: &[u64]) -> Result<(), ServerError> {
-        if !self.has_sites() {
-            return Ok(());
-        }
         let initiator = self.initiator();
         let select = |space: &KeySpace, records: &ServiceRecords| {
             let gate = self.gate(space, records);

@@ -7,7 +7,6 @@ use proto::v1;
 use proto::v1::host_query::What;
 use service_machine::Spec;
 use service_machine::container::ResolvedImage;
-use types::epoch::APPLICATIONS_SINCE;
 
 use super::Service;
 
@@ -19,9 +18,6 @@ impl Service {
         spec: &mut Spec,
         desired: Option<&Spec>,
     ) -> Vec<String> {
-        if self.core.map().version() < APPLICATIONS_SINCE {
-            return Vec::new();
-        }
         if spec.components.is_empty() {
             return Vec::from_iter(self.resolve_image(namespace, spec, desired).await);
         }
@@ -76,7 +72,7 @@ impl Service {
                 && allowances.allows_site(host.site_name())
                 && labels.all(|(name, value)| host.labels.get(name) == Some(value))
         });
-        let found = suitable.find_map(|(id, host)| Some((self.queryable_host(id).ok()?, host.name)));
+        let found = suitable.find_map(|(id, host)| Some((self.attached_host(id).ok()?, host.name)));
         let (connection, host) = found.ok_or("no suitable host with Docker is attached")?;
         let query = v1::ImageQuery {
             image: image.to_owned(),

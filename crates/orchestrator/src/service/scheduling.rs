@@ -29,7 +29,6 @@ impl Scheduling for Service {
         let request = request.into_inner();
         let (spaces, mut response) = self.propose_rebalance(&request).await?;
         if !request.dry_run {
-            self.require_sites()?;
             self.begin_rebalance(&spaces, &mut response).await?;
         }
         into_rpc_result(Ok(response))

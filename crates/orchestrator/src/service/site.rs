@@ -10,6 +10,7 @@ use proto::v1::sites_server::Sites;
 use service_machine::{Instance, InstanceState, ServiceRecords};
 use tonic::{Request, Response};
 
+use super::write::request_session;
 use super::{Service, namespace_or_default, refused, view};
 use crate::reconciler::wire::transcode;
 
@@ -86,8 +87,7 @@ impl Sites for Service {
 
 impl Service {
     async fn change_site(&self, change: Change) -> Result<(), ServerError> {
-        self.require_sites()?;
-        self.meta().change(change, self.session(None)?).await.map(drop)
+        self.meta().change(change, request_session(None)?).await.map(drop)
     }
 
     /// The ids of a site's hosts. A site that is not registered has none.

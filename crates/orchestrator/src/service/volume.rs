@@ -46,18 +46,6 @@ impl Volumes for Service {
         let request = request.into_inner();
         let volume = parse_id(&request.volume)?;
         let mut instance = request.instance;
-        if self
-            .services
-            .hosts
-            .hello(volume.host)
-            .is_some_and(|hello| hello.protocol == 0)
-        {
-            let text = format!(
-                "cannot attach volume {volume}: upgrade the agent of host {} first",
-                volume.host
-            );
-            return Err(refused(RefusalKind::Stale, text).into());
-        }
         let space = self.space(&request.namespace, &request.name).await?;
         let records = view::read_records(&self.core, &space).await?;
         let holders = records.instances.iter().filter(|other| other.holds_ordinal());

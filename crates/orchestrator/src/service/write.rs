@@ -12,7 +12,6 @@ use node::{KeySpace, MetaWriter, Proposed, ServerError, command, request};
 use proto::v1;
 use service_machine::{Change, Desired, ServiceCommand};
 use tonic::Status;
-use types::epoch::{MANAGED_SERVICES_SINCE, SERVICE_SESSIONS_SINCE};
 use types::limits::SERVICE_TEXT_BYTES;
 
 use super::{Service, allocated, refused};
@@ -33,15 +32,13 @@ pub(super) fn deleted_since(name: &str) -> ServerError {
     refused(RefusalKind::NotFound, text)
 }
 
-impl Service {
-    /// Returns the session of a request: its field, or else its metadata. Returns `None` until all nodes can
-    /// apply service commands in a session.
-    pub(super) fn session(&self, field: Option<v1::Session>) -> Result<Option<v1::Session>, ServerError> {
-        let is_set = |session: &v1::Session| session.client_id != 0 && session.seq != 0;
-        let session = field.filter(is_set).or(request::session()?).filter(is_set);
-        Ok(session.filter(|_| self.core.map().version() >= SERVICE_SESSIONS_SINCE))
-    }
+/// Returns the session of a request: its field, or else its metadata.
+pub(super) fn request_session(field: Option<v1::Session>) -> Result<Option<v1::Session>, ServerError> {
+    let is_set = |session: &v1::Session| session.client_id != 0 && session.seq != 0;
+    Ok(field.filter(is_set).or(request::session()?).filter(is_set))
+}
 
+impl Service {
     /// Returns a handle that applies or deletes on behalf of a resource, or in spite of one.
     pub(super) fn on_behalf_of(
         self,
@@ -58,8 +55,7 @@ impl Service {
         }
         Ok(Service {
             managed_by: resource.map(transcode),
-            // An older cluster has nothing to take over.
-            take_over: take_over && self.core.map().version() >= MANAGED_SERVICES_SINCE,
+            take_over,
             ..self
         })
     }
@@ -86,7 +82,7 @@ impl Service {
 
     /// Commits a change in the session that the request's metadata names, if any.
     pub(super) async fn write(&self, space: &KeySpace, change: Change) -> Result<Proposed, ServerError> {
-        self.write_in(space, change, self.session(None)?).await
+        self.write_in(space, change, request_session(None)?).await
     }
 
     pub(super) async fn write_in(
@@ -108,7 +104,7 @@ impl Service {
         let v1::Session { client_id, seq } = session.unwrap_or_default();
         let body = Body::from(ServiceCommand {
             force: self.force,
-            initiator: self.has_sites().then(|| self.initiator()),
+            initiator: Some(self.initiator()),
             managed_by: self.managed_by.clone(),
             take_over: self.take_over,
             ..request
@@ -140,7 +136,7 @@ impl Service {
         change: Change,
         session: Option<v1::Session>,
     ) -> RpcResult<v1::ServiceResponse> {
-        let session = self.session(session)?;
+        let session = request_session(session)?;
         let deletes = matches!(&change, Change::SetDesired(set) if set.desired() == Desired::Deleted);
         let written = match self.original_space(namespace, name, session).await? {
             Some(space) => self.write_in(&space, change, session).await,

@@ -37,9 +37,6 @@ impl Changes<'_> {
     ) {
         let is_idle = outcome.step.instances.is_empty() && outcome.plan.groups.is_empty();
         let output = &mut outcome.plan;
-        if !snapshot.limits.features.change_plans {
-            return;
-        }
         let has_more_work = output.wake_ms.is_some_and(|at_ms| at_ms <= snapshot.now_ms);
         let mut tracker = Tracker {
             changes: self,
@@ -166,8 +163,8 @@ impl Tracker<'_> {
         progress.is_blocked = matches!(activity, Activity::Blocked(_));
         let (text, kind) = match activity {
             Activity::Running(text) => (truncate_text(&text), ReasonKind::Unspecified),
-            Activity::Idle(reason) => reason::render(&[reason], self.snapshot.limits),
-            Activity::Blocked(reasons) => reason::render(&reasons, self.snapshot.limits),
+            Activity::Idle(reason) => reason::render(&[reason]),
+            Activity::Blocked(reasons) => reason::render(&reasons),
         };
         progress.reason = text;
         progress.set_reason_kind(kind);

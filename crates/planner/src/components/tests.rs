@@ -11,6 +11,7 @@ mod lifecycle;
 mod outages;
 mod planned_restart;
 pub(crate) mod random;
+mod reasons;
 mod remnants;
 mod stale_disks;
 mod upgrade;

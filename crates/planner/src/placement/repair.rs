@@ -3,7 +3,6 @@
 //! A pass plans one kind of repair for a partition, and the next kind once that has been committed.
 
 use machine::record::meta::{NodeState, Partition, Presence, Replica};
-use types::epoch::ZONES_SINCE;
 use types::limits::REPLICATION_FACTOR;
 use types::{NodeId, PartitionId, ReplicaId};
 
@@ -185,14 +184,12 @@ impl Planning<'_> {
         if before.len() <= target || partition.is_moving() || !is_converged(partition, group) {
             return false;
         }
-        // Older versions do not record which voters an operator has added.
-        let removes_any = !self.policy.frozen && self.map.version() >= ZONES_SINCE;
         let mut remaining = before.clone();
         let mut surplus = Vec::new();
         while remaining.len() > target {
             let chosen = self.choose_surplus(partition, group, &before, &remaining);
             let is_removable =
-                |replica: &&Replica| removes_any || !self.topology.is_active(NodeId(replica.node));
+                |replica: &&Replica| !self.policy.frozen || !self.topology.is_active(NodeId(replica.node));
             let Some(replica) = chosen.filter(is_removable) else {
                 break;
             };

@@ -433,13 +433,6 @@ fn surplus_is_removed_unless_an_operator_added_it_or_placement_is_frozen() {
     assert_eq!(planned(&model, &frozen), vec![]);
     model.map.partitions[1].kept_voters = 4;
     assert_eq!(planned(&model, &PlacementPolicy::default()), vec![]);
-    model.map.partitions[1].kept_voters = 0;
-    model.map.cluster.as_mut().unwrap().version = 14;
-    assert_eq!(
-        planned(&model, &PlacementPolicy::default()),
-        vec![],
-        "an operator may have added it"
-    );
 }
 
 /// Returns the steps planned for partition 1.

@@ -38,7 +38,7 @@ pub(super) fn decide(
     let Some(failure) = is_cancelled.then(|| "cancelled".to_owned()).or(failure) else {
         return;
     };
-    let keeps_settings = snapshot.limits.features.template_rollbacks && !is_cancelled;
+    let keeps_settings = !is_cancelled;
     let version = rollout.to;
     if let Err(cause) = check(snapshot, stable, keeps_settings, is_cancelled) {
         // Failing instances stop a rollout by themselves, and it continues if they recover.

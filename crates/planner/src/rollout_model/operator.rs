@@ -67,7 +67,9 @@ pub fn run(scenario: &Scenario) -> (Checked, String) {
 
 impl Operator {
     fn perform_all(&mut self, actions: &[Action]) -> Checked {
-        self.world.set_released(actions.contains(&Action::Upgrade));
+        self.world.omits_plans = actions
+            .iter()
+            .any(|action| matches!(action, Action::ApplyAndUpgrade(_)));
         assert!(self.apply(self.file.clone()), "the first file is valid");
         self.perform(&Action::ChangeLeader)?;
         if self.file.shape == Shape::Autoscaled {
@@ -197,6 +199,11 @@ impl Operator {
         match action {
             Action::Wait(seconds) => return self.wait(*seconds),
             Action::Apply(edits) => self.edit(edits),
+            Action::ApplyAndUpgrade(behavior) => {
+                self.edit(&[Edit::Release(*behavior)]);
+                self.world.omits_plans = false;
+                self.script.push("# upgrade from cluster version 13".to_owned());
+            }
             Action::Policy(waves) => self.set_policy(waves),
             Action::Approve => self.approve(APPROVER, "change approve web", control(PlanControl::Approve)),
             Action::ApproveOwn => self.approve(AUTHOR, "change approve web", control(PlanControl::Approve)),

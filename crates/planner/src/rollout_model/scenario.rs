@@ -94,8 +94,9 @@ pub enum Action {
     FillDisk(u64),
     Heal,
     ChangeLeader,
-    /// Raises the cluster version. A scenario with this action begins at the last released one.
-    Upgrade,
+    /// Applies a release, and upgrades the cluster before the update has begun. A scenario with this action begins with the
+    /// records of cluster version 13, so that update may have no plan.
+    ApplyAndUpgrade(&'static str),
     /// In seconds.
     Wait(u64),
 }
@@ -120,9 +121,8 @@ impl Scenario {
         let is_upgraded = random.once_in(8);
         if is_upgraded {
             actions.extend([
-                Action::Apply(vec![Edit::Release(random.pick(&BEHAVIORS))]),
+                Action::ApplyAndUpgrade(random.pick(&BEHAVIORS)),
                 Action::Wait(random.pick(&[1, 3, 8, 40])),
-                Action::Upgrade,
             ]);
         }
         let count = 3 + random.below(7);

@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use machine::command::BATCH_FORMAT;
 use machine::outcome::{CommandResult, Refusal};
 use machine::record::meta::Site;
+use machine::replay::LARGE_VALUES_FORMAT;
 use machine::testing::{SPACE, command};
 use service_machine::policy::SITE_LABEL;
 use service_machine::{Change, EntitySchemas, ServiceCommand, ServiceRecords, read};
@@ -39,6 +41,8 @@ pub struct World {
     pub hosts: BTreeMap<u64, Host>,
     pub programs: Programs,
     pub schemas: EntitySchemas,
+    /// Whether commands are applied as at cluster version 13, which stored no plan for most updates.
+    pub omits_plans: bool,
     /// When the planner has asked to run again.
     wake_ms: Option<u64>,
     state: Partition,
@@ -60,12 +64,6 @@ impl World {
         world.programs.now_ms = 1_000_000;
         world.state.skipped_checks = 200;
         world
-    }
-
-    /// Selects the last released cluster version, or else the newest.
-    pub fn set_released(&mut self, is_released: bool) {
-        self.state.version = is_released.then_some(types::epoch::LARGE_VALUES_SINCE);
-        self.planner = ComponentPlanner::default();
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -92,7 +90,15 @@ impl World {
     }
 
     fn execute(&mut self, request: ServiceCommand) -> Result<(), Refusal> {
-        match self.state.apply(self.now_ms(), command(SPACE, request.into())) {
+        let format = if self.omits_plans {
+            LARGE_VALUES_FORMAT
+        } else {
+            BATCH_FORMAT
+        };
+        match self
+            .state
+            .apply_in_format(format, self.now_ms(), command(SPACE, request.into()))
+        {
             Some(CommandResult::Refused(refusal)) => Err(refusal),
             _ => Ok(()),
         }
@@ -107,8 +113,6 @@ impl World {
     pub fn run_agents(&mut self) -> bool {
         let mut has_changed = false;
         for (id, host) in self.hosts.iter_mut().filter(|(_, host)| host.is_reachable()) {
-            // Below version 14, assignments carry no restart policy.
-            host.agent.is_released = self.state.version.is_some();
             host.agent.tick(*id, &self.records, &mut self.programs);
             let report = host.agent.report();
             if report != *host.report {
@@ -176,10 +180,7 @@ impl World {
         let hosts = HostView::from(hosts);
         let records = &self.records;
         let now_ms = self.now_ms();
-        let limits = ServiceLimits {
-            features: self.state.version.map(crate::Features::at).unwrap_or_default(),
-            ..ServiceLimits::default()
-        };
+        let limits = ServiceLimits::default();
         if self.has_components() {
             return self.planner.plan(
                 ComponentInput {

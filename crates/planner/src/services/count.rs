@@ -85,10 +85,7 @@ pub(super) fn reconcile_count(context: &Context<'_>, draft: &mut Draft<'_>, perm
 fn apply_instance_requests(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
     for id in draft.ids(|instance| instance.intent() == InstanceIntent::Offline) {
         take_offline(context, draft, permits, id, StopReason::Offline.text());
-        if context.limits.features.typed_reasons
-            && draft.has_transitioned(id)
-            && draft.instances[&id].cause() == Cause::Requested
-        {
+        if draft.has_transitioned(id) && draft.instances[&id].cause() == Cause::Requested {
             draft.edit(id, |offline| offline.set_stop_reason(StopReason::Offline));
         }
     }

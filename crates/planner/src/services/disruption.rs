@@ -65,7 +65,7 @@ pub(super) fn stop_for(
 ) {
     let had_moved = draft.has_transitioned(id);
     stop(context, draft, permits, id, reason.text());
-    if context.limits.features.typed_reasons && !had_moved && draft.has_transitioned(id) {
+    if !had_moved && draft.has_transitioned(id) {
         draft.edit(id, |stopped| stopped.set_stop_reason(reason));
     }
 }

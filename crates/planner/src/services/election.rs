@@ -17,12 +17,13 @@
 //! - The silence of its agent deposes no primary that a replica can still reach.
 //!
 //! `failover` makes unplanned changes, `resumption` those without a quorum, and `switchover` planned ones. `members`
-//! maintains who counts as a replica, `planned_restart` keeps one counting across a restart, and `observed` handles groups that elect their own primary. See
-//! docs/design/failover.md.
+//! maintains who counts as a replica, `planned_restart` keeps one counting across a restart, and `observed` handles groups
+//! that elect their own primary. `outage` explains why a primary takes no writes. See docs/design/failover.md.
 
 mod failover;
 mod members;
 mod observed;
+mod outage;
 mod planned_restart;
 mod resumption;
 mod switchover;
@@ -35,6 +36,7 @@ use service_machine::{Instance, InstanceIntent, InstanceState, truncate_text};
 
 use super::{Context, Draft, Goal, ObservedInstance, ObservedRole, ProcessStatus, RoleAction, upgrade};
 pub(super) use members::{choose_first_primary, leave_membership};
+pub(super) use outage::{is_primary_dead, outage};
 pub(super) use planned_restart::fence_for_restart;
 pub(super) use switchover::{begin_switchover, switchover_candidate};
 
@@ -183,7 +185,7 @@ pub(super) fn served_data_version(context: &Context<'_>, draft: &Draft<'_>) -> O
         draft.group.replication.primary,
         RoleAction::Promote,
     )?;
-    Some(role.data_version).filter(|version| *version != 0 && context.limits.features.data_versions)
+    Some(role.data_version).filter(|version| *version != 0)
 }
 
 /// Promotes the fenced primary again, with data that no other member has.
@@ -398,13 +400,10 @@ fn choose(
             .get(&member.instance)
             .is_some_and(|position| Some(position) <= positions.get(&to));
         let is_prefix = is_behind || (has_whole_log && is_trusted);
-        if context.limits.features.tracks_divergence
-            && replication.primary != to
-            && (!is_prefix || member.tail() != Tail::None)
-        {
+        if replication.primary != to && (!is_prefix || member.tail() != Tail::None) {
             member.diverged = true;
         }
-        if context.limits.features.tracks_divergence && !is_prefix {
+        if !is_prefix {
             member.set_tail(member.tail().max(if has_quorum {
                 Tail::Unacknowledged
             } else {

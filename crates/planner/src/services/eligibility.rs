@@ -23,7 +23,6 @@ pub(super) enum Obstacle<'a> {
     Site(Option<&'a str>),
     Preemptible,
     Labels,
-    LegacyAgent,
     Driver(&'a str),
     /// With the driver's error.
     DriverFailing(String),
@@ -59,9 +58,6 @@ impl Obstacle<'_> {
             Obstacle::Preemptible => {
                 "only preemptible hosts are available, and `placement.preemptible` is not set".to_owned()
             }
-            Obstacle::LegacyAgent => {
-                "the agents of the suitable hosts are too old for this service; upgrade them".to_owned()
-            }
             Obstacle::Driver(name) => format!("no suitable host has the driver {name:?}"),
             Obstacle::DriverFailing(error) => {
                 format!("the driver is failing on every suitable host: {error}")
@@ -95,7 +91,6 @@ impl Obstacle<'_> {
             Obstacle::Site(None) => "not in one of the service's sites".to_owned(),
             Obstacle::Preemptible => "preemptible, and `placement.preemptible` is not set".to_owned(),
             Obstacle::Labels => "lacks a required label".to_owned(),
-            Obstacle::LegacyAgent => "its agent is too old for this service".to_owned(),
             Obstacle::Driver(_) if host.is_kubernetes() => {
                 "a Kubernetes cluster, and the service has no `kubernetes.image`".to_owned()
             }
@@ -174,17 +169,6 @@ impl ObservedHost {
             .is_some_and(|used| used.disk >= FULL_DISK_PERCENT);
         instance.cause() == Cause::Launch || (instance.cause() == Cause::Exited && is_full)
     }
-
-    /// Whether its agent would ignore one of the settings.
-    pub(super) fn is_too_old_for(&self, launch: &Launch) -> bool {
-        (self.legacy && launch.has_newer_fields())
-            || (self.ignores_secrets && !launch.secrets.is_empty())
-            || (self.lacks_protocol_5 && (launch.reloads_secrets() || launch.has_container_options()))
-            || (self.lacks_protocol_4
-                && (!launch.artifacts.is_empty()
-                    || launch.on_disconnect.is_some()
-                    || launch.origin.is_some()))
-    }
 }
 
 /// What a host must satisfy for one instance. Building it visits each instance once, so that checking a host visits
@@ -199,7 +183,6 @@ pub(super) struct Constraints<'a> {
     /// The only site that is allowed.
     site: Option<&'a str>,
     labels: BTreeMap<&'a String, &'a String>,
-    needs_newer_agent: bool,
     /// Hosts that let one of the group's launches time out and have not reported the outcome yet.
     stuck: BTreeSet<u64>,
     /// The hosts of the instances that anti-affinity keeps this one from, and their values of its label.
@@ -247,7 +230,6 @@ pub(super) fn constraints<'c>(
             .collect(),
         site,
         labels: spec.placement.labels.iter().chain(overridden).collect(),
-        needs_newer_agent: instance.pinned || context.is_shard(),
         stuck: draft
             .instances
             .values()
@@ -311,8 +293,6 @@ impl Constraints<'_> {
             .any(|(name, value)| host.labels.get(*name) != Some(*value))
         {
             Some(Obstacle::Labels)
-        } else if host.is_too_old_for(&self.spec.launch) || (host.legacy && self.needs_newer_agent) {
-            Some(Obstacle::LegacyAgent)
         } else if let Some(driver) = self.missing_driver(host) {
             Some(Obstacle::Driver(driver))
         } else if let Some(name) = separate.find(|name| host.neighbors.contains(*name)) {

@@ -1,6 +1,7 @@
 //! Turns host reports and timeouts into instance state transitions.
 
 use service_machine::defaults::{DRAIN_MS, READY_DEADLINE_MS, SHORT_DRAIN_MS, UNREADY_TIMEOUT_MS};
+use service_machine::group::RolePhase;
 use service_machine::spec::Probe;
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, MISSING_ON_HOST, Spec, truncate_text};
 
@@ -71,7 +72,7 @@ pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64
             InstanceState::Terminating => draft.instances[&id].cause(),
             _ => Cause::HostLost,
         };
-        unknown::transition(context, draft, id, InstanceState::Lost, cause, &text);
+        unknown::transition(draft, id, InstanceState::Lost, cause, &text);
         // Record one loss per outage, however many instances the host had, and none if the host was
         // reachable until an operator removed it.
         let mut entry = draft.status.host_failures.iter();
@@ -85,12 +86,7 @@ pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64
 
 /// Keeps an instance's site, node and zone current. A host can join a site, and a Pod gets its node after its start.
 pub(super) fn observe_location(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
-    let Some(host) = context
-        .input
-        .hosts
-        .get(&draft.instances[&id].host)
-        .filter(|_| context.limits.features.sites)
-    else {
+    let Some(host) = context.input.hosts.get(&draft.instances[&id].host) else {
         return;
     };
     let report = context
@@ -114,6 +110,14 @@ fn observe_instance(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let instance = draft.instances[&id].clone();
     let report = context.input.reports.get(&id);
     let Some(report) = report.filter(|report| report.incarnation >= instance.incarnation) else {
+        // A new leader has no report on a primary that went silent before it took over.
+        let is_deposed = instance.state() == Ready
+            && draft.group.replication.primary == id
+            && draft.group.replication.phase() == RolePhase::Fencing
+            && instance.unreachable_since().is_some();
+        if is_deposed {
+            return unknown::transition(draft, id, NotReady, Cause::None, "its host is not responding");
+        }
         return check_timeout(context, draft, &instance);
     };
     if report.incarnation > instance.incarnation && instance.state() != Terminating {
@@ -203,7 +207,7 @@ fn observe_readiness(
         }
         (Provisioning, Some(text)) => draft.transition(id, Starting, Cause::None, &text),
         (Ready, Some(text)) if passes_probe && election::live(context, draft, id).is_none() => {
-            unknown::transition(context, draft, id, NotReady, Cause::None, &text)
+            unknown::transition(draft, id, NotReady, Cause::None, &text)
         }
         (Ready, Some(text)) => draft.transition(id, NotReady, Cause::None, &text),
         (_, Some(text)) => {
@@ -221,16 +225,11 @@ fn observe_readiness(
 fn drain_ms(context: &Context<'_>, instance: &Instance, spec: &Spec) -> u64 {
     let limit_ms = spec.traffic.drain_ms();
     let report = context.input.reports.get(&instance.id);
-    let is_legacy = context
-        .input
-        .hosts
-        .get(&instance.host)
-        .is_some_and(|host| host.legacy);
     if spec.launch.ports.is_empty() {
         0
     } else if report.is_some_and(|report| report.idle && report.incarnation == instance.incarnation) {
         limit_ms.min(DRAIN_MIN_MS)
-    } else if limit_ms == DRAIN_MS && (is_legacy || context.goal == Goal::Delete) {
+    } else if limit_ms == DRAIN_MS && context.goal == Goal::Delete {
         SHORT_DRAIN_MS
     } else {
         limit_ms

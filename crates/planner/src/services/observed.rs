@@ -31,14 +31,6 @@ pub struct ObservedHost {
     pub silent_ms: u64,
     /// The agent has closed its stream, as it does when it restarts. Its instances may well be healthy.
     pub agent_exited: bool,
-    /// The agent is of protocol 0: it ignores newer settings, and erases what is missing from its assignments.
-    pub legacy: bool,
-    /// The agent is older than protocol 2, and would start an instance without its secrets.
-    pub ignores_secrets: bool,
-    /// The agent would start an instance without its artifacts or its lease, and does not check primaries.
-    pub lacks_protocol_4: bool,
-    /// The agent reloads no secrets, ignores a container's options, and rejects a role probe that reports a data version.
-    pub lacks_protocol_5: bool,
     /// Names of its drivers; empty if unknown.
     pub drivers: Vec<String>,
     /// Why a driver cannot reach its engine, by name.
@@ -114,11 +106,11 @@ pub struct ObservedInstance {
     pub node: String,
     /// The zone of that node; empty if unknown.
     pub zone: String,
-    /// The version whose files and hooks are in effect, or 0. `None` if the agent does not report it.
+    /// The version whose files and hooks are in effect, or 0. `None` unless it is a running member of a group.
     pub applied_version: Option<u64>,
     /// The result of the latest attempt to download the next version's artifacts.
     pub prefetch: Option<ObservedPrefetch>,
-    /// The restore epoch of the host's assignments. `None` if its agent never restarts an instance by itself.
+    /// The restore epoch of the host's assignments. `None` if the report does not name it.
     pub restore_epoch: Option<u64>,
     /// The recent failures that its agent has counted.
     pub failures: u32,

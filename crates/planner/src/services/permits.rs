@@ -71,11 +71,8 @@ pub(super) fn count_new_failures(context: &Context<'_>, draft: &Draft<'_>, permi
 /// Marks the instances that must count against the budgets although their states do not say so. `apply` knows neither
 /// which sites are cut off, nor that a new version without a probe may be about to exit.
 pub(super) fn mark_budget_use(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits) {
-    let is_enabled = context.limits.features.marks_budget_use
-        && permits.gate.requires_permits()
-        && matches!(context.goal, Goal::Run(_));
     let mut marked = BTreeSet::new();
-    if is_enabled {
+    if permits.gate.requires_permits() && matches!(context.goal, Goal::Run(_)) {
         marked.extend(
             sites::awaited_instances(context, draft)
                 .into_values()
@@ -190,10 +187,8 @@ fn needs_permit(context: &Context<'_>, draft: &Draft<'_>, permits: &Permits, id:
         // The idle side of a blue-green update serves nothing.
         (InstanceState::Ready, _) => {
             let all = context.input.records;
-            !context.limits.features.stops_idle_side_freely
-                || all
-                    .instance(id)
-                    .is_none_or(|stored| all.service.status.routes_to(stored))
+            all.instance(id)
+                .is_none_or(|stored| all.service.status.routes_to(stored))
         }
         _ => false,
     }
@@ -207,7 +202,7 @@ pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'stati
         .hosts
         .get(&instance.host)
         .is_some_and(|host| host.draining);
-    let is_rollback = context.holds.is_rollback && context.limits.features.template_rollbacks;
+    let is_rollback = context.holds.is_rollback;
     match instance.intent() {
         // A rollback also takes back the instances that the update has added.
         InstanceIntent::Gone

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, truncate_text};
 
-use super::eligibility::{Constraints, Obstacle, Reserved};
+use super::eligibility::{Constraints, Reserved};
 use super::rank::Rank;
 use super::shortlist::Suitability;
 use super::{
@@ -68,7 +68,7 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
     let mut capacity = host_capacity(context, draft);
     // Other services release ports, devices and room in a site without notifying this one.
     let polls = context.directive.is_some()
-        || context.spec.launch.has_newer_fields()
+        || !context.spec.launch.devices.is_empty()
         || context.spec.launch.ports.iter().any(|port| port.port != 0)
         || !context.spec.placement.separate_from.is_empty()
         || context.input.hosts.roster().has_sites();
@@ -102,8 +102,7 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
             }
             choice
         });
-        let is_unplaceable =
-            context.limits.features.typed_reasons && matches!(choice, HostChoice::Nowhere(_));
+        let is_unplaceable = matches!(choice, HostChoice::Nowhere(_));
         match choice {
             HostChoice::On(host, reason) => start(context, draft, id, host, reason, &mut capacity),
             HostChoice::Later => draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
@@ -219,8 +218,6 @@ fn keep_host(
     let is_reusable = |host: &ObservedHost| {
         if is_bound {
             host.is_reachable()
-                && !host.is_too_old_for(launch)
-                && (!host.legacy || instance.inherited_directory().is_none())
         } else {
             // The previous host checks capacity itself, because its last report may still count this instance.
             let reserved = capacity.reserved.get(&instance.host).cloned().unwrap_or_default();
@@ -244,7 +241,6 @@ fn keep_host(
             HostChoice::On(instance.host, reason)
         }
         Some(host) if is_reusable(host) => HostChoice::Later,
-        Some(host) if is_bound && host.is_reachable() => HostChoice::Waits(Obstacle::LegacyAgent.reason()),
         _ if is_bound => HostChoice::Waits(waiting_for_volume(context, instance.host)),
         _ => return None,
     })
@@ -398,12 +394,10 @@ fn start(
     if instance.node.is_empty() {
         instance.zone = zone.cloned().unwrap_or_default();
     }
-    if context.limits.features.sites {
-        instance.site = observed.site_name().to_owned();
-        instance.destination = 0;
-        if let Some(reason) = reason {
-            instance.placement_reason = truncate_text(&reason);
-        }
+    instance.site = observed.site_name().to_owned();
+    instance.destination = 0;
+    if let Some(reason) = reason {
+        instance.placement_reason = truncate_text(&reason);
     }
     let reported = context
         .input

@@ -4,7 +4,6 @@ use service_machine::change::PlanUpdate;
 use service_machine::{Change, GroupStep, Reconcile, ServiceRecords, Step, Volume, VolumeId};
 
 use super::permits::DeniedStop;
-use crate::Features;
 
 /// Concurrency limits and timeouts for starting and stopping instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,8 +18,6 @@ pub struct ServiceLimits {
     pub stopping_on_host: usize,
     /// Time that a host has to launch an instance, in milliseconds. It must allow for large downloads.
     pub launch_timeout_ms: u64,
-    /// What the cluster version allows a plan to use.
-    pub features: Features,
 }
 
 impl Default for ServiceLimits {
@@ -31,7 +28,6 @@ impl Default for ServiceLimits {
             stopping: 64,
             stopping_on_host: 16,
             launch_timeout_ms: 10 * 60 * 1000,
-            features: Features::default(),
         }
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn has_artifacts(context: &Context<'_>, draft: &mut Draft<'_>, id: u6
     let has_container = context.spec.launch.has_container_of(&own);
     if instance.state() != InstanceState::Ready
         || (has_container && needed.all(|artifact| own.artifacts.contains(artifact)))
-        || host.is_none_or(|host| host.lacks_protocol_4 || host.is_kubernetes())
+        || host.is_none_or(|host| host.is_kubernetes())
     {
         return true;
     }

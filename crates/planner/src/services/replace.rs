@@ -11,7 +11,7 @@
 //! its own, which marks its turn and counts its failures.
 
 use service_machine::spec::Mode;
-use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, Spec, StopReason};
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, StopReason};
 
 use super::permits::{self, Permits};
 use super::{
@@ -140,15 +140,10 @@ fn is_baked(context: &Context<'_>, draft: &Draft<'_>, expected: usize) -> bool {
 fn adopt_equivalent_version(context: &Context<'_>, draft: &mut Draft<'_>) {
     let desired = context.input.records.service.version;
     let all = context.input.records;
-    let differs = if context.limits.features.rolls_out_reloads {
-        Spec::changes_instance
-    } else {
-        Spec::restarts_instance
-    };
     for instance in draft.instances.values_mut() {
         let is_same = all
             .version(instance.version)
-            .is_some_and(|version| !differs(context.spec, &version.spec, instance.ordinal));
+            .is_some_and(|version| !context.spec.changes_instance(&version.spec, instance.ordinal));
         if instance.version != desired && is_same {
             instance.version = desired;
         }

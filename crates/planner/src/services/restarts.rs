@@ -2,7 +2,7 @@
 //!
 //! An agent restarts an instance that exits, under the next incarnation, whether or not it reaches a controller. The planner
 //! records those incarnations afterwards, and stops the instance first if it wants anything else. It schedules a restart
-//! itself only when the agent has said that it will not: after a stop, a failed first launch, or on an older agent.
+//! itself only when the agent has said that it will not: after a stop or a failed first launch.
 
 use service_machine::spec::Restarts;
 use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, Status};
@@ -31,11 +31,10 @@ pub(super) fn local_policy<'a>(
 
 /// Records the incarnations that agents have started. It precedes the election, which must not trust them.
 pub(super) fn record_local_restarts(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let epoch =
-        Some(context.input.records.service.restore_epoch).filter(|_| context.limits.features.local_restarts);
+    let epoch = context.input.records.service.restore_epoch;
     for (id, report) in context.input.reports {
         let is_later = |instance: &Instance| instance.may_run() && report.incarnation > instance.incarnation;
-        if epoch.is_some() && report.restore_epoch == epoch && draft.instances.get(id).is_some_and(is_later) {
+        if report.restore_epoch == Some(epoch) && draft.instances.get(id).is_some_and(is_later) {
             record_restart(context, draft, *id, report);
         }
     }

@@ -10,10 +10,13 @@ pub(super) fn update_status(context: &Context<'_>, draft: &mut Draft<'_>) {
     let in_state = |state: InstanceState| {
         move |instance: &&Instance| instance.holds_ordinal() && instance.state() == state
     };
+    // It keeps its state until its host is lost, so that nothing stops it for being broken.
+    let dead_primary = election::is_primary_dead(context, draft).then_some(draft.group.replication.primary);
     let ready = draft
         .instances
         .values()
         .filter(in_state(InstanceState::Ready))
+        .filter(|instance| Some(instance.id) != dead_primary)
         .count();
     let health = match goal {
         Goal::Run(0) | Goal::Pause | Goal::Delete => Health::Idle,
@@ -105,7 +108,13 @@ pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permi
             instances.find_map(|instance| Some(of_instance(instance, problem_of(instance)?, &instance.text))),
         );
     }
-    problems.extend(permits.denial.clone());
+    if let Some(denial) = permits.denial.clone() {
+        let is_first = problems
+            .iter()
+            .all(|problem| is_replaced_loss(draft.status.health(), problem.kind()));
+        problems.insert(if is_first { 0 } else { problems.len() }, denial);
+    }
+    problems.splice(..0, election::outage(context, draft));
     // A new start has no text yet, and the cause of a crash loop must not flicker.
     let stored = &context.input.records.service.status;
     let is_retrying = |instance: &Instance| {
@@ -127,6 +136,12 @@ pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permi
         });
     }
     problems
+}
+
+/// Whether a problem is a lost host whose instances have been replaced. It lasts until the host is removed, so it must not hide
+/// what holds up a change.
+pub(crate) fn is_replaced_loss(health: Health, kind: ReasonKind) -> bool {
+    health == Health::Ready && kind == ReasonKind::HostUnreachable
 }
 
 fn problem_of(instance: &Instance) -> Option<ReasonKind> {

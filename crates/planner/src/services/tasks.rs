@@ -83,7 +83,7 @@ pub(super) fn plan(
     draft.status.instances = runs.iter().filter(|open| open.run.is_active).count() as u32;
     draft.status.last_good = all.service.version;
     let problem = problem(context, &draft, &runs);
-    reason::explain(&mut draft.status, problem.as_slice(), limits);
+    reason::explain(&mut draft.status, problem.as_slice());
     let changed = runs.into_iter().map(|open| open.finish(&draft));
     let changed: Vec<Operation> = changed.filter(|next| !all.operations.contains(next)).collect();
     let Finished {

@@ -14,7 +14,7 @@ const CLOCK_DRIFT: u64 = 50;
 /// Marks a ready instance while its host is unreachable, so that no other is disrupted in reliance on it.
 pub(super) fn observe_silence(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
     let instance = &draft.instances[&id];
-    let may_mark = context.limits.features.last_resort_endpoints && matches!(context.goal, Goal::Run(_));
+    let may_mark = matches!(context.goal, Goal::Run(_));
     if let Some(host) = context.input.hosts.get(&instance.host)
         && instance.state() == InstanceState::Ready
     {
@@ -24,20 +24,11 @@ pub(super) fn observe_silence(context: &Context<'_>, draft: &mut Draft<'_>, id: 
 }
 
 /// Changes the state of an instance for lack of reports. If it was serving, it stays an endpoint of last resort.
-pub(super) fn transition(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    id: u64,
-    state: InstanceState,
-    cause: Cause,
-    text: &str,
-) {
+pub(super) fn transition(draft: &mut Draft<'_>, id: u64, state: InstanceState, cause: Cause, text: &str) {
     let instance = &draft.instances[&id];
     let was_serving = instance.state() == InstanceState::Ready || instance.presumed_ready;
     draft.transition(id, state, cause, text);
-    draft.edit(id, |instance| {
-        instance.presumed_ready = was_serving && context.limits.features.last_resort_endpoints
-    });
+    draft.edit(id, |instance| instance.presumed_ready = was_serving);
 }
 
 /// Withdraws the endpoints of last resort that are known to be wrong by now, or are no longer needed.

@@ -1,10 +1,9 @@
 //! Has the target's `validate` hook check it on one running member, before any member gets it.
 
 use service_machine::workload::hook;
-use service_machine::{Instance, InstanceState, ReasonKind, instance_name};
+use service_machine::{Instance, InstanceState};
 
-use super::{Context, Draft, ObservedHost};
-use crate::reason::Reason;
+use super::{Context, Draft};
 
 /// Failed attempts after which the target counts as rejected. One failure may be a timeout.
 const ATTEMPTS: u32 = 2;
@@ -29,24 +28,6 @@ pub(super) fn is_due(context: &Context<'_>, draft: &Draft<'_>) -> bool {
 /// Returns whether instances may get the target, and fails the rollout once the hook has rejected it.
 pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
     let target = context.input.records.service.version;
-    let is_too_old = |host: &ObservedHost| {
-        (host.lacks_protocol_4 && context.spec.launch.origin.is_some())
-            || (host.lacks_protocol_5
-                && (context.spec.has_database_fields() || context.spec.launch.has_container_options()))
-    };
-    // Such an agent could not start the target after it has stopped the instance.
-    let outdated = draft.holders().find(|instance| {
-        let host = context.input.hosts.get(&instance.host);
-        host.is_some_and(|host| host.is_reachable() && is_too_old(host)) && instance.version != target
-    });
-    if let Some(name) = outdated.map(instance_name) {
-        draft.blocked.get_or_insert(Reason::Instance {
-            name,
-            kind: ReasonKind::NoCapacity,
-            text: "not updated, because its agent is too old for this service; upgrade it".to_owned(),
-        });
-        return false;
-    }
     if !is_due(context, draft) {
         return !awaits_election(context, draft);
     }

@@ -34,11 +34,11 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
         });
     let may_have_data = instance.has_run || instance.inherited_directory().is_some();
     let is_recorded = if erases {
-        host.is_reachable() && !host.legacy
+        host.is_reachable()
     } else {
-        may_have_data && (instance.pinned || host.legacy || !host.is_reachable())
+        may_have_data && (instance.pinned || !host.is_reachable())
     };
-    if is_recorded && context.limits.features.volumes {
+    if is_recorded {
         draft.plan.volumes.push(Volume {
             id,
             component: instance.component.clone(),
@@ -50,11 +50,7 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
             stateful: instance.pinned,
             reusable: instance.pinned && instance.removed_permanently && !context.spec.is_replicated(),
             restore_epoch: service.restore_epoch,
-            version: if context.limits.features.volume_versions {
-                instance.version
-            } else {
-                0
-            },
+            version: instance.version,
         });
     }
 }
@@ -123,9 +119,7 @@ pub(crate) fn plan_volumes(
         let host = is_ending.then(|| hosts.get(&volume.id.host)).flatten();
         let is_settled = !hosts.contains_key(&volume.id.host)
             || host.is_some_and(|host| {
-                // A legacy host erases a released volume because the assignments that precede this plan omit it.
-                let is_erased =
-                    host.report.erased.contains(&volume.id.directory) || (host.legacy && host.is_reachable());
+                let is_erased = host.report.erased.contains(&volume.id.directory);
                 // An unreachable host erases a deleted service's data when it returns.
                 (volume.released && is_erased) || (is_deleted && host.unreachable)
             });

@@ -294,12 +294,8 @@ fn stuck_or_unassignable_tasks_fail() {
 
 #[test]
 fn task_outwaits_an_election_but_not_a_lost_quorum() {
-    let causes = |version: u32, leaderless_ms, waited_ms: u64| {
+    let causes = |leaderless_ms, waited_ms: u64| {
         let mut model = model(2).with_task(2, 1).with_task(1, 1);
-        model.map.cluster = Some(Cluster {
-            version,
-            ..Cluster::default()
-        });
         model.nodes.partitions.remove(&PartitionId(1));
         model
             .partitions
@@ -313,11 +309,9 @@ fn task_outwaits_an_election_but_not_a_lost_quorum() {
             .map(|task| task.failure.cause())
             .collect::<Vec<_>>()
     };
-    let version = types::epoch::PARTIAL_SETS_SINCE.0;
-    assert_eq!(causes(version, 9_999, 60_000), []);
-    assert_eq!(causes(version, 60_000, 2_999), []);
-    assert_eq!(causes(version, 10_000, 3_000), [FailureCause::NoQuorum]);
-    assert_eq!(causes(version - 1, 10_000, 3_000), [FailureCause::NoReplica]);
+    assert_eq!(causes(9_999, 60_000), []);
+    assert_eq!(causes(60_000, 2_999), []);
+    assert_eq!(causes(10_000, 3_000), [FailureCause::NoQuorum]);
 }
 
 #[test]

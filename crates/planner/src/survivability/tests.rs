@@ -2,7 +2,6 @@
 
 use machine::record::meta::{Cluster, Node, Replica, Replication};
 use proptest::prelude::*;
-use types::epoch::ZONES_SINCE;
 
 use super::*;
 use crate::input::ObservedPartition;
@@ -11,10 +10,7 @@ use crate::input::ObservedPartition;
 /// Replicas have their nodes' ids.
 fn cluster(zones: &str, partitions: &[&[u64]]) -> (ClusterMap, ObservedCluster) {
     let mut map = ClusterMap {
-        cluster: Some(Cluster {
-            version: ZONES_SINCE.0,
-            ..Cluster::default()
-        }),
+        cluster: Some(Cluster::default()),
         ..ClusterMap::default()
     };
     let mut observed = ObservedCluster::default();

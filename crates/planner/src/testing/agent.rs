@@ -27,8 +27,6 @@ const FLAKY_MS: u64 = 3000;
 pub struct Agent {
     /// Whether every start fails, as on a full disk.
     pub is_full: bool,
-    /// Whether it leaves every restart to the controller, as a released agent does.
-    pub is_released: bool,
     processes: BTreeMap<u64, Process>,
     directories: BTreeMap<u64, ObservedDirectory>,
     erased: BTreeSet<u64>,
@@ -105,8 +103,8 @@ impl Agent {
                 process.supervise(assignment, group, programs);
             }
             process.behave(programs);
-            process.back_off(assignment.restarts.filter(|_| !self.is_released), programs.now_ms);
-            process.report.restore_epoch = (!self.is_released).then_some(all.service.restore_epoch);
+            process.back_off(assignment.restarts, programs.now_ms);
+            process.report.restore_epoch = Some(all.service.restore_epoch);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Black-box tests of the `holdfast` binary. They are one test binary, so that the harness is linked once.
 
+mod agent_protocol;
 mod auto_partitioning;
 mod bad_input;
 mod bootstrap;

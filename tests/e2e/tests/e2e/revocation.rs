@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use e2e::secure::{self, Identity, binding};
-use e2e::{Cluster, native, until};
+use e2e::{Cluster, fake_agent, native, until};
 use etcd_client::{Error, GetOptions, LockOptions, Permission, UserAddOptions};
 use futures::future::{LocalBoxFuture, join_all, try_join_all};
 use futures::{FutureExt, StreamExt, stream};
@@ -117,17 +117,10 @@ async fn open_etcd_streams(cluster: &Cluster, caller: &Identity, position: usize
 }
 
 async fn open_agent_stream(cluster: &Cluster, agent: &Identity, position: usize) -> Result<Vec<Open>> {
-    let hello = v1::HostHello {
-        name: format!("host-{position}"),
-        uid: 7 + position as u64,
-        ..Default::default()
-    };
-    let hello = v1::FromHost {
-        what: Some(v1::from_host::What::Hello(hello)),
-    };
+    let hello = fake_agent::hello(&format!("host-{position}"), 7 + position as u64);
     let mut client = AgentsClient::new(agent.connection(cluster, position, &[]).await?);
     let mut messages = client
-        .attach(stream::iter([hello]).chain(stream::pending()))
+        .attach(fake_agent::outbound(hello, stream::empty()))
         .await?
         .into_inner();
     let open = async move {

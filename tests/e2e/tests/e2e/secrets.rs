@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::cli::Cli;
 use e2e::cluster::binary;
-use e2e::{Cluster, secure, until};
+use e2e::{Cluster, fake_agent, secure, until};
 use futures::{StreamExt, stream};
 use holdfast_client::{Client, ErrorKind, HostStream, ServiceName, v1};
 use pki::Kind;
@@ -83,13 +83,12 @@ async fn await_log(cli: &Cli, service: &str, part: &str) -> Result<()> {
     .await
 }
 
-/// Attaches as an agent that predates secrets, and claims to run the first instances of the first services.
+/// Attaches as an agent without the `exec` driver, and claims to run the first instances of the first services.
 async fn attach(client: &Client, name: &str, uid: u64) -> Result<HostStream, holdfast_client::Error> {
-    let hello = v1::from_host::What::Hello(v1::HostHello {
-        name: name.to_owned(),
-        uid,
-        ..Default::default()
-    });
+    let hello = v1::HostHello {
+        drivers: vec!["docker".to_owned()],
+        ..fake_agent::hello(name, uid)
+    };
     let claim = |instance| v1::InstanceFact {
         instance,
         ..Default::default()
@@ -101,12 +100,8 @@ async fn attach(client: &Client, name: &str, uid: u64) -> Result<HostStream, hol
             ..Default::default()
         })
     });
-    let messages = [hello]
-        .into_iter()
-        .chain(reports)
-        .map(|what| v1::FromHost { what: Some(what) });
     client
-        .attach_host(stream::iter(messages).chain(stream::pending()))
+        .attach_host(fake_agent::outbound(hello, stream::iter(reports)))
         .await
 }
 
@@ -202,8 +197,11 @@ async fn secrets_reach_only_their_instances_and_rotate() -> Result<()> {
     cli.check("service apply web.toml", 0, &[])?;
     let other = cluster.issue(Kind::Agent, "other", &[])?.client(&cluster)?;
     let _attached = attach(&other, "other", 7).await?;
-    let is_pending = || async { cli.check_output("service describe web", &["too old"]).map(Some) };
-    until("the old agent is passed over", TIMEOUT, is_pending).await?;
+    let is_pending = || async {
+        cli.check_output("service describe web", &["no suitable host has the driver"])
+            .map(Some)
+    };
+    until("the other host is passed over", TIMEOUT, is_pending).await?;
     let mut agent = cluster.agent("host-1", "b")?;
     let host = cluster.dir.path().join("host-1");
     settled(&admin, 1, 1).await?;

@@ -6,8 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::native::{client, wait_voter};
 use e2e::raw::RawClient;
-use e2e::{Cluster, until};
-use futures::StreamExt;
+use e2e::{Cluster, fake_agent, until};
 use holdfast_client::{
     Client, NewNamespace, NewSnapshot, NodeId, PartitionId, ServiceName, SnapshotSetId, v1,
 };
@@ -297,16 +296,8 @@ async fn host_and_namespace_writes_are_deduplicated() -> Result<()> {
     let cluster = Cluster::start(1, 1).await?;
     let api = client(&cluster)?;
     let mut sender = Sender::new(&cluster).await?;
-    let hello = v1::HostHello {
-        name: "host".into(),
-        uid: 1,
-        ..Default::default()
-    };
-    let hello = v1::FromHost {
-        what: Some(v1::from_host::What::Hello(hello)),
-    };
     let attach = async || {
-        let messages = futures::stream::iter([hello.clone()]).chain(futures::stream::pending());
+        let messages = fake_agent::outbound(fake_agent::hello("host", 1), futures::stream::empty());
         api.attach_host(messages).await?.next().await?;
         anyhow::Ok(api.hosts().await?.first().context("no host")?.id)
     };

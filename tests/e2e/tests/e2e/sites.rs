@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cli::Cli;
 use e2e::daemon::Daemon;
 use e2e::native::client;
-use e2e::{Cluster, until};
+use e2e::{Cluster, fake_agent, until};
 use holdfast_client::{Client, ServiceName};
 use proto::v1;
 
@@ -183,18 +183,19 @@ async fn explanation_covers_site_labels_capacity_and_other_services() -> Result<
 
 /// Attaches a host in the east that reports a utilisation, and that all of its instances are ready.
 async fn measured_host(api: &Client, uid: u64, cpu_percent: u32) -> Result<()> {
-    let mut hello = v1::HostHello {
-        name: format!("host-{uid}"),
-        uid,
+    let hello = v1::HostHello {
         labels: [("site".to_owned(), "east".to_owned())].into(),
-        ..Default::default()
+        ..fake_agent::hello(&format!("host-{uid}"), uid)
     };
     let (sender, receiver) = futures::channel::mpsc::unbounded();
-    let send = move |what| anyhow::Ok(sender.unbounded_send(v1::FromHost { what: Some(what) })?);
-    send(v1::from_host::What::Hello(hello.clone()))?;
-    hello.utilization.insert(v1::Utilization::default()).cpu_percent = cpu_percent;
-    send(v1::from_host::What::Hello(hello))?;
-    let mut stream = api.attach_host(receiver).await?;
+    let send = move |what| anyhow::Ok(sender.unbounded_send(what)?);
+    let mut measured = hello.clone();
+    measured
+        .utilization
+        .insert(v1::Utilization::default())
+        .cpu_percent = cpu_percent;
+    send(v1::from_host::What::Hello(measured))?;
+    let mut stream = api.attach_host(fake_agent::outbound(hello, receiver)).await?;
     tokio::spawn(async move {
         while let Some(message) = stream.next().await? {
             let Some(v1::to_host::What::Orders(orders)) = message.what else {

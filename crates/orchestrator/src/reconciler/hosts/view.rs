@@ -187,10 +187,6 @@ impl HostState {
         ObservedHost {
             silent_ms: self.silent_ms(),
             agent_exited: self.has_exited,
-            legacy: self.hello.protocol == 0,
-            ignores_secrets: self.hello.protocol < 2,
-            lacks_protocol_4: self.hello.protocol < 4,
-            lacks_protocol_5: self.hello.protocol < 5,
             drivers: self.hello.drivers.clone(),
             ..ObservedHost::default()
         }

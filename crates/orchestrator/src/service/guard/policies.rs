@@ -13,7 +13,7 @@ use service_machine::policy::GuardPolicy;
 
 use crate::reconciler::guard::policy_copy;
 use crate::service::Service;
-use crate::service::write::is_not_found;
+use crate::service::write::{is_not_found, request_session};
 use crate::{is_service, service_name};
 
 /// See `Guard.PutPolicy`.
@@ -46,7 +46,7 @@ async fn commit(
     let core = &service.core;
     core.read_map().await?;
     let before = core.map();
-    service.meta().change(change, service.session(None)?).await?;
+    service.meta().change(change, request_session(None)?).await?;
     core.read_map().await.map_err(ServerError::after_write)?;
     let map = &core.map();
     let versions = [before.guard_policy(name), map.guard_policy(name)];

@@ -9,7 +9,7 @@ use service_machine::group::RolePhase;
 use service_machine::guard::{NO_PERMIT, action};
 use service_machine::policy::{Budgets, Freeze, GuardPolicy, Quantity, SITE_LABEL, SiteShare, WindowLimit};
 use service_machine::workload::{Component, PRIMARY, hook};
-use service_machine::{Desired, InstanceState, Phase, Spec};
+use service_machine::{Desired, InstanceState, Phase, ReasonKind, Spec};
 
 use super::random::for_each_seed;
 use super::world::{CUT, World, apply};
@@ -422,6 +422,40 @@ fn rate_spaces_disruptions_and_blast_radius_halts_them() {
     world.commit(Change::Reset(Empty {}));
     world.settle();
     assert_eq!(restarted(&world), 6);
+}
+
+#[test]
+fn lost_instance_that_has_been_replaced_does_not_hide_a_halt() {
+    // With two shards, the first has the lost instance and the second is halted.
+    for shards in [1, 2] {
+        let mut web = component("web", 2, &[]);
+        web.shards = shards;
+        let mut world = World::running(&[web]);
+        world.set_policy(GuardPolicy {
+            blast_radius: Some(WindowLimit {
+                instances: number(shards),
+                window_ms: 600_000,
+            }),
+            ..GuardPolicy::default()
+        });
+        restart(&mut world);
+        world.run_for(10_000);
+        let mut instances = world.records.instances.iter();
+        let victim = instances.find(|instance| instance.shard == 0 && instance.restarts != 0);
+        let (id, host) = victim
+            .map(|victim| (victim.id, victim.host))
+            .expect("one has been restarted");
+        world.power_off(host, Loss::Nothing);
+        world.run_for(30_000);
+        let lost = world.instance(id);
+        assert!(lost.state() == InstanceState::Lost && !lost.holds_ordinal());
+        assert!(
+            reason(&world).contains("changes are halted"),
+            "{shards}: {}",
+            reason(&world)
+        );
+        assert_eq!(world.records.service.status.reason_kind(), ReasonKind::Permit);
+    }
 }
 
 #[test]

@@ -89,9 +89,6 @@ impl Run {
         world.programs.is_noisy = true;
         world.changes_owner = random.once_in(4);
         world.programs.is_firewalled = random.once_in(2);
-        for host in world.hosts.values_mut() {
-            host.agent.is_released = random.once_in(6);
-        }
         Run {
             world,
             random,

@@ -56,10 +56,6 @@ impl Operator {
                     .for_each(|(other, host)| host.agent.is_full = other == id);
                 format!("# fill the disk of host-{id}")
             }
-            Action::Upgrade => {
-                world.set_released(false);
-                "# upgrade the last controller".to_owned()
-            }
             Action::Heal => {
                 for host in world.hosts.values_mut() {
                     host.is_off = false;

@@ -67,8 +67,7 @@ pub(super) fn diagnose(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) 
     let is_agent_restart =
         host.is_some_and(|host| host.agent_exited) && !is_isolated && instance.state() != InstanceState::Lost;
     let is_lost = instance.state() == InstanceState::Lost;
-    let can_check =
-        context.limits.features.checks_silent_primary && replication.phase() == RolePhase::Serving;
+    let can_check = replication.phase() == RolePhase::Serving;
     let mut witnesses = available.iter().filter(|member| can_check && is_linked(member));
     let may_be_serving = witnesses.any(|member| may_reach_primary(context, draft, member.instance));
     let has_witness = replication
@@ -114,8 +113,7 @@ pub(super) fn diagnose(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) 
 /// Whether a replica's agent can connect to the primary, or has yet to try. A link alone is no evidence, because it outlasts
 /// a power failure by the database's own timeout.
 fn may_reach_primary(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
-    let host = context.input.hosts.get(&draft.instances[&id].host);
-    host.is_some_and(|host| !host.lacks_protocol_4)
+    context.input.hosts.contains_key(&draft.instances[&id].host)
         && probed(context, draft, id).is_some_and(|role| role.reaches_primary != Some(false))
 }
 

@@ -327,18 +327,3 @@ fn kubernetes_host_needs_an_image_and_enforces_anti_affinity_itself() {
     let placed = scene.next().remove(0);
     assert_eq!((&*placed.node, &*placed.zone), ("node-7", "c"));
 }
-
-#[test]
-fn new_fields_are_not_written_below_their_cluster_version() {
-    let mut scene = Scene::new(2);
-    scene.hosts.insert(1, labelled(&[("site", "east")]));
-    scene.limits.features.sites = false;
-    scene.add(InstanceState::Pending);
-    scene.add(InstanceState::Ready);
-    for instance in scene.next() {
-        assert_eq!(
-            (instance.host, &*instance.site, &*instance.placement_reason),
-            (1, "", "")
-        );
-    }
-}

@@ -216,15 +216,6 @@ fn failed_stateful_update_is_rolled_back_only_if_allowed() {
 }
 
 #[test]
-fn legacy_agents_get_no_stateful_instances() {
-    let mut world = World::new();
-    (1..=4).for_each(|host| world.host(host).legacy = true);
-    world.apply("good", stateful(1));
-    world.settle();
-    assert!(world.records().service.status.reason.contains("too old"));
-}
-
-#[test]
 fn a_volume_returns_after_a_scale_down_during_an_update() {
     let mut world = running(stateful(3));
     let original = attached(&world);

@@ -11,6 +11,7 @@ use machine::record::snapshot::{
     Report, RequestedPartition, SetLimits, Snapshots, Taken,
 };
 use proptest::prelude::*;
+use types::epoch::CLUSTER_VERSION;
 use types::{NodeId, PartitionId, ReplicaId, Slot};
 
 use crate::input::{ObservedCluster, ObservedPartition};
@@ -108,14 +109,14 @@ impl World {
         };
         let node = |incarnation| Node {
             incarnation,
-            version: 2,
+            version: CLUSTER_VERSION.0,
             ..Node::default()
         };
         world.change(meta::Change::Bootstrap(Bootstrap {
             cluster_id: 7,
             partitions: PARTITIONS,
             node: Some(node(100)),
-            version: 2,
+            version: CLUSTER_VERSION.0,
         }));
         for incarnation in [200, 300] {
             world.change(meta::Change::AdmitNode(node(incarnation)));

@@ -219,7 +219,7 @@ impl Host {
             labels: self.labels.clone().into_iter().collect(),
             cpu_milli: 1_000_000,
             memory_bytes: 1 << 40,
-            protocol: 1,
+            protocol: 5,
             accepts_partial: true,
             ..HostHello::default()
         };

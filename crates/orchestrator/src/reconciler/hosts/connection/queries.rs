@@ -32,7 +32,7 @@ pub struct PendingSession {
 }
 
 impl HostConnection {
-    /// Sends a query to an agent of protocol 5. Returns `None` if it does not answer in time.
+    /// Sends a query to the agent. Returns `None` if it does not answer in time.
     pub async fn query(&self, what: What) -> Option<v1::HostAnswer> {
         let (sender, answer) = oneshot::channel();
         {
