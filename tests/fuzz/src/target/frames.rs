@@ -136,6 +136,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
             partition: 1,
             replica: 2,
             last_log_id: log_id(6),
+            is_cold: true,
+            is_leader: false,
         }],
     };
     let propose = fixture::command(fixture::put("a", "1", 0));
