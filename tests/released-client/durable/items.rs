@@ -1,14 +1,15 @@
-//! The other items that the release has added, with their argument and result types. Compiled, never called.
+//! The released items that the other programs do not name, with their argument and result types. Compiled, never called.
 
 #![allow(dead_code)]
 
 use std::fmt::Debug;
 use std::hash::Hash;
+use std::time::Duration;
 
 use holdfast_client::{Client, Denial, EndpointStream, Error, MapStream, ServiceName, v1};
 use holdfast_entity::{
-    Caller, Context, Effects, Entities, HandlerError, Handlers, Invocation, TestKit, TypeInfo, async_trait,
-    message_outcome, message_update,
+    Caller, Context, Effects, Entities, EntityType, HandlerError, Handlers, Invocation, Step, TestKit,
+    TypeInfo, async_trait, message_outcome, message_update,
 };
 
 /// Stands for an argument of type `T`.
@@ -96,4 +97,32 @@ async fn entities(client: &Client, service: &ServiceName, entity: &str, id: &str
     let _: Result<v1::CanceledMessages, Error> = client.cancel_entity_request(service, entity, id).await;
     let request: v1::CancelMessagesRequest = any();
     let _: Result<v1::CanceledMessages, Error> = client.cancel_entity_messages(request).await;
+}
+
+async fn workflow(context: &Context, timeout: Duration) -> holdfast_entity::Result<bool> {
+    let step: Step<'_> = context.step("charge").argument(1).attempts(3).timeout(timeout);
+    let _: String = step.run(|key: String| async { Ok(key) }).await?;
+    context.set_progress("charged")?;
+    let _: bool = context.patched("patch");
+    context.deprecate_patch("patch");
+    context.allow_cancel();
+    match context.wait_for("approval", timeout).await {
+        Err(error) if error.is_timed_out() => Ok(false),
+        approved => Ok(approved?),
+    }
+}
+
+async fn signals(
+    entities: &Entities,
+    entity: &str,
+    id: &str,
+) -> Result<Option<String>, holdfast_entity::Error> {
+    entities.signal(entity, id, "approval", true).await?;
+    entities.progress(entity, id).await
+}
+
+async fn replays(client: &Client, service: &ServiceName) -> Result<(), holdfast_entity::Error> {
+    let _: EntityType<u64> = EntityType::new("type").block_when_parked(true);
+    let _: TestKit = any::<TestKit>().with_replay(false);
+    holdfast_entity::check_replay(client, service, &Custom).await
 }

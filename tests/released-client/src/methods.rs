@@ -3,14 +3,15 @@
 #![allow(dead_code)]
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
 use holdfast_client::{
-    BackupStream, Client, EndpointFilter, EndpointStream, Error, HostStream, MapStream, MemberStream,
-    NamespaceRestoreStream, NewNamespace, NewSnapshot, NodeId, Options, PartitionId, ProgressStream,
-    PruneStream, ReplicaId, ServiceName, ServiceStream, SnapshotJobId, SnapshotJobStream, SnapshotSetId,
-    VerifyStream, v1,
+    BackupStream, Client, DuplexStream, EndpointFilter, EndpointStream, Error, HostStream, MapStream,
+    MemberStream, NamespaceRestoreStream, NewNamespace, NewSnapshot, NodeId, Options, PartitionId,
+    ProgressStream, PruneStream, ReplicaId, ServiceName, ServiceStream, SnapshotJobId, SnapshotJobStream,
+    SnapshotSetId, VerifyStream, v1,
 };
 
 use crate::items::any;
@@ -308,4 +309,56 @@ async fn handles(client: &Client) {
     let _: Result<etcd_client::Client, Error> =
         client.kv_as(any::<&str>(), any::<&str>(), any::<&str>()).await;
     let _: Result<v1::OpenSessionResponse, Error> = client.open_session().await;
+}
+
+async fn replication(client: &Client) {
+    let _: Result<v1::Replication, Error> = client.replication().await;
+    let _: Result<v1::Replication, Error> = client
+        .set_replication(any::<Option<u32>>(), any::<Option<u64>>())
+        .await;
+    let _: Result<u64, Error> = client.remove_destroyed_node(any::<NodeId>()).await;
+    let _: Result<v1::PartitionRecovery, Error> = client
+        .recover_partition(any::<v1::RecoverPartitionRequest>())
+        .await;
+}
+
+async fn joining(client: &Client) {
+    let _: Result<v1::CreateJoinTokenResponse, Error> = client
+        .create_host_token(any::<v1::CreateHostTokenRequest>())
+        .await;
+    let _: Result<v1::JoinHostResponse, Error> = client.join_host(any::<v1::JoinHostRequest>()).await;
+    let _: Result<Client, Error> = client.following(any::<&Path>());
+    let _: Vec<String> = holdfast_client::read_endpoints(any::<&Path>());
+}
+
+async fn tasks(client: &Client, task: &ServiceName) {
+    let _: Result<v1::Run, Error> = client.start_run(task, any::<&str>()).await;
+    let _: Result<v1::Run, Error> = client.cancel_run(task, any::<u64>(), any::<bool>()).await;
+    let _: Result<v1::ListRunsResponse, Error> = client.runs(task).await;
+}
+
+async fn workloads(client: &Client, service: &ServiceName) {
+    let inputs: BoxStream<'static, v1::ExecInput> = any();
+    let _: Result<DuplexStream<v1::ExecOutput>, Error> = client.exec(any::<v1::ExecStart>(), inputs).await;
+    let _: Result<v1::ServiceUsage, Error> = client.usage(service).await;
+    let _: Result<v1::Operation, Error> = client.drill_backup(service).await;
+    let _: Result<v1::Backup, Error> = client.backup_at(any::<&str>(), any::<u64>()).await;
+    let _: Result<v1::CheckReplayResponse, Error> =
+        client.check_replay(any::<v1::CheckReplayRequest>()).await;
+    let _: Result<v1::ListServicesResponse, Error> = client.available_services(any::<&str>()).await;
+    let _: Result<v1::ListChangesResponse, Error> = client.available_changes(Some(service)).await;
+    let _: Result<v1::ListVolumesResponse, Error> = client.available_volumes(Some(service)).await;
+    let _: Result<v1::ServiceResponse, Error> = client
+        .delete_managed_service(service, any::<Option<v1::ManagingResource>>())
+        .await;
+}
+
+async fn routing(client: &Client, namespace: &str) {
+    let _: Result<v1::ListRoutesResponse, Error> = client.routes(any::<u64>()).await;
+    let _: Result<Vec<u8>, Error> = client.route_certificate(any::<&ServiceName>()).await;
+    let _: Result<v1::AllowedHostNames, Error> =
+        client.allow_host_names(namespace, any::<Vec<String>>()).await;
+    let _: Result<v1::AllowedHostNames, Error> = client.allowed_host_names(namespace).await;
+    let _: Result<v1::Allowances, Error> = client.set_allowances(namespace, any::<v1::Allowances>()).await;
+    let _: Result<v1::Allowances, Error> = client.allowances(namespace).await;
 }
