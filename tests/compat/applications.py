@@ -15,7 +15,17 @@ import tempfile
 from pathlib import Path
 
 from tests.compat import fixture
-from tests.compat.harness import DEADLINE, GOLDEN, HERE, Process, Sandbox, binary, free_address, until
+from tests.compat.harness import (
+    DEADLINE,
+    GOLDEN,
+    HERE,
+    RELEASE,
+    Process,
+    Sandbox,
+    binary,
+    free_address,
+    until,
+)
 from tests.compat.wire import Channel
 
 ROOT = HERE.parents[1]
@@ -112,11 +122,11 @@ class Program(Process):
         super().start("env")
 
 
-def redis_recipe(port, listener=None):
-    """Returns the released recipe with other ports, and with timeouts that tolerate an overloaded machine."""
+def redis_recipe(listener=None):
+    """Returns 7c20a0b's recipe file with other ports, and timeouts that tolerate an overloaded machine."""
     text = (GOLDEN / "7c20a0b/services/redis.toml").read_text()
     for old, new in [
-        ("{ redis = 0 }", f'{{ redis = {port} }}\nupdate = {{ bake = "100ms" }}'),
+        ("{ redis = 0 }", f'{{ redis = {free_port()} }}\nupdate = {{ bake = "100ms" }}'),
         ('"127.0.0.1:6379"', f'"{listener or free_address()}"'),
         ('"127.0.0.1:6479"', f'"{free_address()}"'),
         ('anti_affinity = "host"', 'anti_affinity = "host", host_grace = "1h"'),
@@ -127,34 +137,36 @@ def redis_recipe(port, listener=None):
     return text
 
 
-def built_in_redis_recipe(port, listener):
-    """Like `redis_recipe`, for the recipe that is built in since release a3f745fc."""
+def built_in_redis_recipe(listener=None):
+    """Like `redis_recipe`, for the built-in recipe. The agents assign its ports."""
     return f"""
         name = "cache"
         [components.redis]
         recipe = "redis"
         password = "redis-password"
-        ports = {{ redis = {port} }}
-        listeners = [{{ tcp = "{listener}", role = "primary" }}]
+        listeners = [
+            {{ tcp = "{listener or free_address()}", role = "primary" }},
+            {{ tcp = "{free_address()}", role = "replica" }},
+        ]
         update = {{ bake = "100ms" }}
         placement = {{ host_grace = "1h" }}
         roles = {{ period = "500ms", timeout = "30s", failover_after = "1m" }}
         """
 
 
-def start_redis(sandbox, listener=None, recipe=redis_recipe):
+def start_redis(sandbox, listener=None, recipe=built_in_redis_recipe):
     """Runs a recipe as service `cache`, which needs three hosts and a keyring."""
     sandbox.output("secret", "set", "redis-password", "--file", sandbox.write("password", PASSWORD))
-    sandbox.output("service", "apply", sandbox.write("redis.toml", recipe(free_port(), listener)), "--wait")
+    sandbox.output("service", "apply", sandbox.write("redis.toml", recipe(listener)), "--wait")
 
 
-def redis(address, *commands):
+def redis(address, *commands, password=PASSWORD, options=()):
     """Runs commands on one connection, and returns the lines of their responses."""
     host, port = address.split(":")
     result = subprocess.run(
-        ["redis-cli", "-h", host, "-p", port],
+        ["redis-cli", "-h", host, "-p", port, *options],
         input="\n".join(commands) + "\n",
-        env={"PATH": os.environ["PATH"], "REDISCLI_AUTH": PASSWORD},
+        env={"PATH": os.environ["PATH"], "REDISCLI_AUTH": password},
         capture_output=True,
         text=True,
         timeout=DEADLINE,
@@ -188,8 +200,9 @@ def grpc_python():
     return python
 
 
-def sdk_archive(release):
-    return GOLDEN / release / "python-sdk.tar.xz"
+def sources(release, *paths):
+    """Returns a tar archive of files of a release."""
+    return subprocess.check_output(["git", "archive", release, *paths], cwd=ROOT)
 
 
 @functools.cache
@@ -201,8 +214,11 @@ def python_sdk(release):
         generated = shutil.ignore_patterns(".*", "build", "*_pb2*")
         for name in ["clients/python", "proto"]:
             shutil.copytree(ROOT / name, directory / name, ignore=generated)
+    elif release == RELEASE:
+        fixture.extract(GOLDEN / RELEASE / "python-sdk.tar.xz", directory)
     else:
-        fixture.extract(sdk_archive(release), directory)
+        # Only the generators of older fixtures get here, so the tests need no git history.
+        subprocess.run(["tar", "-x", "-C", directory], input=sources(release, *SDK_SOURCES), check=True)
     package = directory / "clients/python"
     subprocess.run([grpc_python(), package / "generate.py"], check=True, capture_output=True)
     return package

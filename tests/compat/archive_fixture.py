@@ -84,7 +84,7 @@ def partition_of(sandbox, namespace):
 
 def move(sandbox, *command):
     sandbox.output(*command)
-    sandbox.wait_replicated(len(NODES))
+    sandbox.wait_replicated(len(sandbox.controllers))
 
 
 def suspend_and_cut_power(sandbox, both):
@@ -93,7 +93,7 @@ def suspend_and_cut_power(sandbox, both):
     def sleep_left():
         return min(shop.sleep_left("sleeping") for shop in both)
 
-    parallel(lambda shop: shop.suspend(f"{NETWORK}.200"), both)
+    parallel(lambda shop: shop.suspend(f"{sandbox.network}.200"), both)
     until("the sleeps are about to end", lambda: sleep_left() < SLEEP_LEFT_SECONDS, period=0.2)
     time = await_archive(sandbox)
     etcd(sandbox, "team-a", "kv/deleterange", {"key": encoded("txn/"), "range_end": encoded("txn0")})

@@ -8,6 +8,7 @@ The restart flushes round 1 into the state's tables and blob files. Round 2 is o
 """
 
 import base64
+import contextlib
 import copy
 import hashlib
 import json
@@ -16,7 +17,7 @@ from unittest import mock
 
 from tests.compat import applications, fixture
 from tests.compat.applications import Hosts, http_post
-from tests.compat.harness import GOLDEN, Controller, free_address, until
+from tests.compat.harness import GOLDEN, RELEASE, Controller, free_address, until
 
 ARCHIVE = GOLDEN / "7c20a0b/fixture.tar.xz"
 NODES = ["node-1", "node-2", "node-3"]
@@ -109,33 +110,53 @@ def settings(sandbox):
     return ["--set", repository, "--set", "auth.keyring=keyring"]
 
 
-def start_new_cluster(sandbox, network, nodes, *extra):
-    """Starts a cluster whose directories will hold neither this machine's PATH nor other tests' addresses."""
+@contextlib.contextmanager
+def own_network(sandbox, network):
+    """The directories that are created within hold neither this machine's PATH nor other tests' addresses."""
     sandbox.network = network
-    sandbox.environment["PATH"] = "/usr/bin:/bin"
+    sandbox.environment["PATH"] = "/usr/bin:/bin:/usr/sbin"
     sandbox.output("tls", "keygen", "keyring")
     with mock.patch("tests.compat.harness.free_address", lambda: free_address().replace("127.0.0", network)):
+        yield
+
+
+def start_new_cluster(sandbox, network, nodes, *extra):
+    with own_network(sandbox, network):
         sandbox.cluster(nodes, PARTITIONS, *settings(sandbox), *extra)
 
 
-def reopen_controllers(sandbox, *extra):
-    """All three are at new addresses, so the others introduce themselves to the first."""
-    for name in NODES:
+def reopen_controllers(sandbox, *extra, nodes=NODES, zones=None):
+    """All are at new addresses, so the others introduce themselves to the first."""
+    for name in nodes:
         join = ["--join", sandbox.controllers[0].peer] if sandbox.controllers else []
-        sandbox.controllers.append(Controller(sandbox, name, *join, *settings(sandbox), *extra))
+        zone = ["--zone", zones[name]] if zones else []
+        sandbox.controllers.append(Controller(sandbox, name, *join, *zone, *settings(sandbox), *extra))
     for controller in sandbox.controllers:
         controller.wait_ready()
-    sandbox.wait_replicated(len(NODES))
+
+
+def restart_controllers(sandbox, *extra):
+    """The clean restart flushes the state."""
+    for controller in sandbox.controllers:
+        assert controller.stop() == 0
+        controller.arguments += extra
+        controller.start(sandbox.binary)
+        controller.wait_ready()
+        sandbox.wait_replicated(len(sandbox.controllers))
 
 
 def restart_with_encryption(sandbox):
-    """The clean restart also flushes the state."""
-    for controller in sandbox.controllers:
-        assert controller.stop() == 0
-        controller.arguments += ["--set", "snapshots.encrypt=true"]
-        controller.start(sandbox.binary)
-        controller.wait_ready()
-        sandbox.wait_replicated(len(NODES))
+    restart_controllers(sandbox, "--set", "snapshots.encrypt=true")
+
+
+def assert_writable(sandbox):
+    """Writes to every namespace, and to the meta partition."""
+    pair = {"key": encoded("reopened"), "value": encoded("written")}
+    for name in [namespace["name"] for namespace in sandbox.json("namespace", "list")["namespaces"]]:
+        until(f"{name} takes a write", lambda name=name: etcd(sandbox, name, "kv/put", pair))
+        stored = until("it is read", lambda name=name: etcd(sandbox, name, "kv/range", {"key": pair["key"]}))
+        assert [kv["value"] for kv in stored["kvs"]] == [pair["value"]], stored
+    sandbox.output("namespace", "create", "reopened")
 
 
 def cut_power(sandbox):
@@ -235,7 +256,7 @@ def write_large_values(sandbox, round_, sizes=VALUE_SIZES):
 def write_access(sandbox, round_):
     """Returns a token that may deploy `web-*` in team-a, and a revoked one."""
     role = f"deployer-{round_}"
-    sandbox.output("auth", "role", "apply", role, "--file", GOLDEN / "7c20a0b/role.toml")
+    sandbox.output("auth", "role", "apply", role, "--file", GOLDEN / RELEASE / "role.toml")
     sandbox.output("auth", "bind", f"group:team-{round_}", role, "--namespace", "team-a")
     sandbox.output("auth", "revoke", f"user:former-{round_}")
     tokens = {name: create_token(sandbox, f"{name}-{round_}", role) for name in ["valid", "revoked"]}
@@ -340,7 +361,7 @@ def create_cluster(sandbox):
     for site in sorted(set(SITES.values())):
         sandbox.output("site", "add", site, "--label", f"region={site}")
     start_agents(sandbox)
-    applications.start_redis(sandbox)
+    applications.start_redis(sandbox, recipe=applications.redis_recipe)
     for word in ["superseded", "swordfish"]:
         sandbox.output("secret", "set", "word", "--file", sandbox.write("word", word))
     sandbox.output("service", "apply", sandbox.write("keeper.toml", KEEPER % "one"), "--wait")

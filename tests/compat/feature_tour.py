@@ -1,8 +1,8 @@
-"""A second tour, of what release 7c20a0b has in addition to 3b18888. `tour.py` describes the result."""
+"""A tour of databases, sites, changes, the guard, entities and access. `tour.py` describes the result."""
 
 from tests.compat import applications
 from tests.compat.applications import free_port, http_post
-from tests.compat.harness import GOLDEN, free_address, http_get, until
+from tests.compat.harness import GOLDEN, RELEASE, free_address, http_get, until
 from tests.compat.tour import Tour
 
 WAVES = """
@@ -121,7 +121,8 @@ class FeatureTour(Tour):
         self.record("service backup create", "cache", "--wait")
         (backup,) = self.observe("service backup list", "cache")["backups"]
         self.backup = f"default/cache/{backup['id']}"
-        copy = f'restore_from = "{self.backup}"\n' + applications.redis_recipe(free_port())
+        self.record("service backup drill", "cache", "--wait")
+        copy = f'restore_from = "{self.backup}"\n' + applications.built_in_redis_recipe()
         copy = self.sandbox.write("copy.toml", copy.replace('name = "cache"', 'name = "copy"'))
         self.record("service apply", copy, "--dry-run")
         self.record("service convert", self.sandbox.write("task.yaml", "run: sleep 1\n"), "--name", "task")
@@ -167,7 +168,7 @@ class FeatureTour(Tour):
         self.record("change abort", "waves")
 
     def guard(self):
-        self.record("guard policy set", "--file", GOLDEN / "7c20a0b/policy.toml")
+        self.record("guard policy set", "--file", GOLDEN / RELEASE / "policy.toml")
         self.record("guard policy list")
         self.record("guard policy get", "production")
         self.record("guard policy delete", "production", "--yes")
@@ -181,7 +182,7 @@ class FeatureTour(Tour):
     def entities(self):
         sandbox = self.sandbox
         applications.declare_application(sandbox, "bank")
-        program = applications.python_program("entities", "7c20a0b", sandbox.binary)
+        program = applications.python_program("entities", RELEASE, sandbox.binary)
         applications.start_member(sandbox, program, "bank")
         self.record("entity call", "bank", "account/a", "deposit", 1)
         self.record("entity call", "bank", "branch/singleton", "open", '"account/child"')
@@ -263,7 +264,7 @@ class FeatureTour(Tour):
     def access(self):
         self.record("namespaces rate-limit", "default", 10_000, "--burst", 20_000)
         self.record("namespaces rate-limit")
-        self.record("auth role apply", "deployer", "--file", GOLDEN / "7c20a0b/role.toml")
+        self.record("auth role apply", "deployer", "--file", GOLDEN / RELEASE / "role.toml")
         self.record("auth role show", "deployer")
         self.record("auth role list")
         self.record("auth bind", "user:ann", "deployer", "--namespace", "team-a")

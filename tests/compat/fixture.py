@@ -2,6 +2,7 @@
 
 import hashlib
 import lzma
+import os
 import signal
 import tarfile
 
@@ -11,6 +12,8 @@ from tests.compat.wire import Channel
 ARCHIVE = GOLDEN / "3b18888/fixture.tar.xz"
 NAMESPACE_SETTINGS = ["id", "name", "partition", "quota_bytes", "retain_ms", "retain_revisions"]
 LONGEST_TEXT = 200
+# A cluster with a lower version is raised to this one before it serves clients.
+OLDEST_LIVE_VERSION = 15
 
 # Leases and retention run on the state machine's clock, which stops while the cluster is down, so the
 # fixture does not age.
@@ -127,9 +130,17 @@ def extract(path, directory, keep_owners=False):
         archive.extractall(directory)
 
 
+def extract_volumes(path, directory):
+    """The tar file has no times, but databases expire files by them, and gzip rejects time 0."""
+    extract(path, directory, keep_owners=True)
+    for file in directory.rglob("*"):
+        os.utime(file, follow_symlinks=False)
+
+
 def anonymous(member):
+    """Keeps only the names of the databases' users."""
     member.uid = member.gid = member.mtime = 0
-    if member.uname != "postgres":
+    if member.uname == "root":
         member.uname = member.gname = ""
     return member
 

@@ -2,9 +2,11 @@
 
 Usage: HOLDFAST_BIN=RELEASED-BINARY python3 -m tests.compat.generate RELEASE [PART...]
 
-A part is named after the file that it writes. The default is all parts of the release.
+A part is named after the file that it writes. The default is all parts of the release. Only the previous
+release has parts other than its stored data.
 """
 
+import functools
 import json
 import lzma
 import os
@@ -14,26 +16,40 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.compat import applications, archive_fixture, cluster_fixture, fixture, postgres_fixture, surface
-from tests.compat.applications import ROOT, Hosts
+from tests.compat import (
+    applications,
+    archive_fixture,
+    cluster_fixture,
+    fixture,
+    postgres_fixture,
+    surface,
+    zones_fixture,
+)
+from tests.compat.applications import ROOT, Hosts, sources
+from tests.compat.database_fixture import DATABASES
 from tests.compat.feature_tour import FeatureTour
-from tests.compat.harness import GOLDEN, Sandbox
+from tests.compat.harness import GOLDEN, RELEASE, Sandbox
 from tests.compat.operations_tour import OperationsTour
 from tests.compat.tour import Tour
+from tests.compat.workload_tour import WorkloadTour
 
-COMMON_PARTS = ["protobuf", "command-line", "config", "services", "tour"]
-PARTS = {
-    "3b18888": COMMON_PARTS,
-    "7c20a0b": ["python-sdk", *COMMON_PARTS, "feature-tour"],
-    "a3f745fc": ["python-sdk", "recipes", *COMMON_PARTS, "feature-tour", "operations-tour"],
-}
 FIXTURES = {
-    "3b18888": {"fixture": fixture},
-    "7c20a0b": {"fixture": cluster_fixture},
-    "a3f745fc": {"fixture": archive_fixture, "postgres": postgres_fixture},
+    "3b18888": {"fixture": fixture.generate},
+    "7c20a0b": {"fixture": cluster_fixture.generate},
+    "a3f745fc": {
+        "fixture": archive_fixture.generate,
+        "postgres": functools.partial(postgres_fixture.generate, "a3f745fc"),
+    },
+    "b7dd4a79": {
+        "fixture": zones_fixture.generate,
+        "postgres": functools.partial(postgres_fixture.generate, "b7dd4a79"),
+        **{recipe: database.generate for recipe, database in DATABASES.items()},
+    },
 }
 SOURCES = {"python-sdk": applications.SDK_SOURCES, "recipes": ["recipes"]}
-LATER_TOURS = {"feature-tour": FeatureTour, "operations-tour": OperationsTour}
+OTHER_TOURS = {"feature-tour": FeatureTour, "operations-tour": OperationsTour, "workload-tour": WorkloadTour}
+READERS = {"command-line": surface.command_line, "config": surface.config, "services": surface.service_files}
+SURFACE = [*SOURCES, "protobuf", "metrics", *READERS, "tour", *OTHER_TOURS]
 
 # RocksDB records the host name, and the agent records its absolute path and the boot id. Private
 # namespaces replace all three with neutral values, and take with them whatever the instances leave behind.
@@ -66,17 +82,13 @@ def write(path, value):
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def sources(release, *paths):
-    """Returns a tar archive of files of the release."""
-    return subprocess.run(
-        ["git", "archive", release, *paths], cwd=ROOT, check=True, capture_output=True
-    ).stdout
-
-
 def write_tour(path, run):
+    """The tours wait for the lines that the file has already, so that none is lost to timing."""
+    known = path.read_text().splitlines() if path.exists() else []
+
     def tour(_):
         with Hosts() as sandbox:
-            return run(sandbox)
+            return run(sandbox, known)
 
     lines = {line for line in set.intersection(*map(tour, range(TOURS))) if not UNSTABLE.match(line)}
     typed = {line.split(": ")[0] for line in lines if ": " in line}
@@ -98,7 +110,7 @@ def write_fixture(release, part):
         command = [sys.executable, "-m", __spec__.name, release, part]
         subprocess.run([*UNSHARE, *user, "sh", "-ec", ISOLATE, "sh", *command], check=True)
     else:
-        write(GOLDEN / release / f"{part}.json", FIXTURES[release][part].generate(NEUTRAL_DIRECTORY))
+        write(GOLDEN / release / f"{part}.json", FIXTURES[release][part](NEUTRAL_DIRECTORY))
 
 
 def write_part(release, part):
@@ -109,26 +121,25 @@ def write_part(release, part):
         path.with_suffix(".tar.xz").write_bytes(lzma.compress(sources(release, *SOURCES[part])))
     elif part == "protobuf":
         write_protobuf(release)
+    elif part == "metrics":
+        show = ["git", "show", f"{release}:docs/reference/metrics.md"]
+        lines = surface.metrics(subprocess.check_output(show, cwd=ROOT, text=True))
+        path.with_suffix(".txt").write_text("\n".join(lines) + "\n")
     elif part == "tour":
         definitions = path.with_name("protobuf.txt").read_text().splitlines()
         rpcs = [line.split()[1] for line in definitions if line.startswith("rpc ")]
-        write_tour(path.with_suffix(".txt"), lambda sandbox: Tour(sandbox).run(rpcs))
-    elif part in LATER_TOURS:
-        write_tour(path.with_suffix(".txt"), lambda sandbox: LATER_TOURS[part](sandbox).run())
+        write_tour(path.with_suffix(".txt"), lambda *arguments: Tour(*arguments).run(rpcs))
+    elif part in OTHER_TOURS:
+        write_tour(path.with_suffix(".txt"), lambda *arguments: OTHER_TOURS[part](*arguments).run())
     else:
-        readers = {
-            "command-line": surface.command_line,
-            "config": surface.config,
-            "services": lambda sandbox: surface.service_files(sandbox, release),
-        }
         with Sandbox() as sandbox:
-            write(path.with_suffix(".json"), readers[part](sandbox))
+            write(path.with_suffix(".json"), READERS[part](sandbox))
 
 
 def main(release="", *parts):
-    if release not in PARTS:
+    if release not in FIXTURES:
         sys.exit(__doc__)
-    known = [*PARTS[release], *FIXTURES[release]]
+    known = [*(SURFACE if release == RELEASE else []), *FIXTURES[release]]
     if not set(parts) <= set(known):
         sys.exit(f"the parts of {release} are: {' '.join(known)}")
     for part in parts or known:

@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 HERE = Path(__file__).resolve().parent
 GOLDEN = HERE / "golden"
+# The previous release, whose names are pinned and whose running clusters can be upgraded.
+RELEASE = "b7dd4a79"
 # In seconds. Generous, because only a lack of progress is a failure, and the machine may be overloaded.
 DEADLINE = int(os.environ.get("HOLDFAST_TEST_DEADLINE", "240"))
 
@@ -329,7 +331,7 @@ class Sandbox:
             instances = {instances}
             ports = {{ http = {free_address().split(":")[1]} }}
             readiness = {{ http = "/", period = "200ms", timeout = "10s" }}
-            placement = {{ spread_by = "zone" }}
+            placement = {{ spread = ["zone"] }}
             update = {{ bake = "100ms" }}
             traffic = {{ drain = "100ms" }}
             """,

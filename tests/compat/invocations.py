@@ -43,8 +43,8 @@ def performer(order):
     return f"{order}-part" if ORDERS[order][0] == "delegate" else order
 
 
-class Shop:
-    """An application of released_durable.py or of its Rust twin."""
+class Application:
+    """An entity application whose members the test starts, and whose effects are lines in a file."""
 
     def __init__(self, sandbox, service, program=None):
         self.sandbox, self.service, self.program = sandbox, service, program
@@ -59,6 +59,37 @@ class Shop:
         program = [f"SHOP_EFFECTS={self.effects_file}", *variables, *self.program]
         return applications.start_member(self.sandbox, program, self.service, host)
 
+    def kill_member(self, member):
+        member.stop(signal.SIGKILL)
+        shards = ["entity", "shards", self.service]
+        until("the member has left", lambda: not self.sandbox.json(*shards)["members"])
+
+    def get(self, entity):
+        return self.sandbox.json("entity", "get", self.service, entity)
+
+    def effects(self):
+        """Returns [entity, key, effect] for each line."""
+        return [line.split() for line in self.effects_file.read_text().splitlines()]
+
+    def contents(self):
+        """Returns each entity's state, messages and journals, without what changes by itself."""
+        listed = self.sandbox.json("entity", "list", self.service)["entities"]
+        ignored = ["age_ms", "delay_ms", "shard"]
+        return {each["entity"]: stable(self.get(each["entity"]), ignored) for each in listed}
+
+    def result(self, entity, request_id):
+        def ended():
+            command = ["entity", "result", self.service, entity, request_id]
+            result = json.loads(self.sandbox.run("-o", "json", *command).stdout or "{}")
+            assert result.get("state") == REQUEST_DONE, (result, self.get(entity))
+            return result
+
+        return until(f"the request of {entity} of {self.service} has ended", ended)
+
+
+class Shop(Application):
+    """An application of released_durable.py or of its Rust twin."""
+
     def command(self, command, order, *arguments):
         return ["entity", *command.split(), self.service, f"order/{order}", *arguments]
 
@@ -69,22 +100,9 @@ class Shop:
     def cancel(self, order):
         self.sandbox.output(*self.command("cancel", order, "--request-id", f"place-{order}"))
 
-    def get(self, entity):
-        return self.sandbox.json("entity", "get", self.service, entity)
-
-    def effects(self):
-        """Returns [entity, request ID, effect] for each line."""
-        return [line.split() for line in self.effects_file.read_text().splitlines()]
-
     def sleep_left(self, order):
         """Returns seconds."""
         return self.get(f"order/{order}")["running"]["delay_ms"] / 1000
-
-    def contents(self):
-        """Returns each entity's state, messages and journals, without what changes by itself."""
-        listed = self.sandbox.json("entity", "list", self.service)["entities"]
-        ignored = ["age_ms", "delay_ms", "shard"]
-        return {each["entity"]: stable(self.get(each["entity"]), ignored) for each in listed}
 
     def suspend(self, host="127.0.0.1"):
         """Takes each order of a new application to its state, and kills the member."""
@@ -96,9 +114,8 @@ class Shop:
             if order not in ["done", "called", "pending"]:
                 sandbox.output(*self.call(order), "--send")
         until(f"the orders of {self.service} are suspended", self.is_suspended)
-        for process in [caller, member]:
-            process.stop(signal.SIGKILL)
-        until("the member has left", lambda: not sandbox.json("entity", "shards", self.service)["members"])
+        caller.stop(signal.SIGKILL)
+        self.kill_member(member)
         assert self.get("order/overdue")["running"], "the machine is too slow"
         self.cancel("cancelled")
         sandbox.output(*self.call("pending"), "--send")
@@ -117,22 +134,16 @@ class Shop:
         self.start_member()
         self.sandbox.output(*self.command("parked retry", "parked"))
 
-    def result(self, order):
-        def ended():
-            command = self.command("result", order, f"place-{order}")
-            result = json.loads(self.sandbox.run("-o", "json", *command).stdout or "{}")
-            assert result.get("state") == REQUEST_DONE, (result, self.get(f"order/{order}"))
-            return result
-
-        return until(f"the order `{order}` of {self.service} has ended", ended)
+    def outcome(self, order):
+        return self.result(f"order/{order}", f"place-{order}")
 
     def assert_finished_once(self):
         """Waits for all orders after `resume`."""
-        receipts = {order: self.result(order).get("response") for order in ORDERS if order not in CANCELLED}
+        receipts = {order: self.outcome(order).get("response") for order in ORDERS if order not in CANCELLED}
         assert self.sleep_left("endless") > ENDLESS_SLEEP - DAY, "a sleep has ended early"
         self.cancel("endless")
         for order in CANCELLED:
-            assert self.result(order)["error"]["kind"] == ERROR_REJECTED, order
+            assert self.outcome(order)["error"]["kind"] == ERROR_REJECTED, order
         for order in ["done", "called"]:
             repeated = self.sandbox.json(*self.call(order))["response"]
             assert repeated == receipts[order], f"a repeated request has the response {repeated}"

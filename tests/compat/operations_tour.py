@@ -1,14 +1,14 @@
-"""A third tour, of what release a3f745fc has in addition to 7c20a0b. `tour.py` describes the result."""
+"""A tour of joining, recipes, moves, invocations and restores. `tour.py` describes the result."""
 
 import json
 
 from tests.compat import applications, archive_fixture, cluster_fixture
 from tests.compat.cluster_fixture import encoded, etcd
-from tests.compat.harness import GOLDEN, free_address, http_get, until
+from tests.compat.harness import GOLDEN, RELEASE, free_address, http_get, until
 from tests.compat.invocations import Shop
 from tests.compat.tour import Tour
 
-RECIPE = GOLDEN / "a3f745fc/own-recipe"
+RECIPE = GOLDEN / RELEASE / "own-recipe"
 STORE = f"""
 name = "store"
 [components.store]
@@ -128,7 +128,7 @@ class OperationsTour(Tour):
 
     def invocations(self):
         sandbox = self.sandbox
-        shop = Shop(sandbox, "shop", applications.python_program("durable", "a3f745fc", sandbox.binary))
+        shop = Shop(sandbox, "shop", applications.python_program("durable", RELEASE, sandbox.binary))
         shop.declare()
         self.monitored.append(shop.start_member("SHOP_FAULTS=1").http)
         sandbox.output(*shop.call("done"))

@@ -1,4 +1,4 @@
-"""Writes a PostgreSQL of release a3f745fc's built-in recipe, with its base backup and its WAL archive.
+"""Writes a PostgreSQL of a release's built-in recipe, with its base backup and its WAL archive.
 
     base backup, row 1, switchover, row 2, the recorded time, row 3, WAL switch, row 4, SIGKILL
 
@@ -13,7 +13,6 @@ from tests.compat import archive_fixture, cluster_fixture, fixture
 from tests.compat.applications import Hosts
 from tests.compat.harness import GOLDEN, checked, run, skip, until
 
-ARCHIVE = GOLDEN / "a3f745fc/postgres.tar.xz"
 NETWORK = "127.15.0"
 HOSTS = ["host-a", "host-b"]
 MAJOR_VERSION = 15
@@ -50,11 +49,8 @@ def require_postgres(test):
         skip("program", test, "PostgreSQL is not installed; run scripts/install-deps.sh recipes")
 
 
-def extract(directory):
-    fixture.extract(ARCHIVE, directory, keep_owners=True)
-    # The tar file has no times. The WAL archive ends at that of its newest file, and gzip rejects time 0.
-    for path in directory.rglob("*"):
-        os.utime(path, follow_symlinks=False)
+def archive(release):
+    return GOLDEN / release / "postgres.tar.xz"
 
 
 def start_agents(sandbox):
@@ -103,7 +99,7 @@ def backups(sandbox):
     return sandbox.json("service", "backup", "list", "db")["backups"]
 
 
-def generate(directory):
+def generate(release, directory):
     """Writes the archive, and returns its stored service, its backup and the time to restore to."""
     with Hosts(directory=directory) as sandbox:
         cluster_fixture.start_new_cluster(sandbox, NETWORK, 1)
@@ -126,5 +122,5 @@ def generate(directory):
         service = sandbox.json("service", "get", "db")
         insert(primary, 4)
         cluster_fixture.cut_power(sandbox)
-        fixture.pack(ARCHIVE, sandbox.dir, ["node-1", *HOSTS, "repository", "keyring"])
+        fixture.pack(archive(release), sandbox.dir, ["node-1", *HOSTS, "repository", "keyring"])
         return {"service": service, "backup": backup, "time": archive_fixture.utc(second * 1000)[:-4]}

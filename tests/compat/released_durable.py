@@ -1,4 +1,4 @@
-"""Durable handlers written against the Python SDK of release a3f745fc.
+"""Durable handlers written against the released Python SDK.
 
 Usage: released_durable.py member | call | test, with HOLDFAST_ENDPOINTS, HOLDFAST_SERVICE and SHOP_EFFECTS.
 

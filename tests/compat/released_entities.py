@@ -1,4 +1,4 @@
-"""An entity application written against the Python SDK of release 7c20a0b.
+"""An entity application written against the released Python SDK.
 
 Usage: released_entities.py member | call | test | load, with HOLDFAST_ENDPOINTS and HOLDFAST_SERVICE.
 

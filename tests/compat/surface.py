@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.compat import fixture
-from tests.compat.harness import GOLDEN, free_address
+from tests.compat.harness import GOLDEN, RELEASE, free_address
 from tests.compat.wire import Message
 
-RELEASES = ["3b18888", "7c20a0b", "a3f745fc"]
+PINNED = GOLDEN / RELEASE
 
 SCALARS = (
     "- double float int64 uint64 int32 fixed64 fixed32 bool string group message bytes uint32 enum "
@@ -26,6 +26,8 @@ SECRETS = [
     *["tls-ca", "tls-certificate", "tls-key"],
 ]
 
+POD_OPTIONS = ["service-account", "image-pull-secret", "toleration", "annotation", "priority-class"]
+
 # Sample values by command and flag, by flag, or else by the placeholder in the released help.
 # The default is a number.
 DURATIONS = "500ms 10s 2m 1h 30d"
@@ -33,9 +35,12 @@ SIZES = "4096 512KiB 512MiB 1GiB"
 SUBJECTS = "user:ann token:ci kubernetes:bob"
 VALUES = {
     "auth token create --ttl": "10s 90d",
+    "entity invocations --state": "running sleeping waiting parked finished succeeded failed cancelled",
     "guard override request --ttl": "10s 1h",
     "restore --to": "2026-03-01T12:30:14 2026-03-01T12:30:14.250 2026-03-01T12:30:14+02:00 latest",
     "service backup restore --time": "2026-03-01T12:30:14 latest",
+    "setup --roles": "controller agent lb controller,agent,lb",
+    "setup --ttl": "10s 1h 30d",
     "site add --capacity": "3",
     "tls token --ttl": "10s 1h 30d",
     "tls token KIND": "agent lb controller",
@@ -70,6 +75,7 @@ VALUES = {
     "HOST:PORT,...": "127.0.0.1:1 127.0.0.1:1,127.0.0.1:2",
     "INDEX,...": "1200 5=1200 5=1200,6=7",
     "INSTANCES": "3 auto",
+    "IP": "127.0.0.1",
     "KEY = VALUE": "instances=3",
     "KEY=VALUE": "raft.heartbeat_ms=200",
     "KIND": "controller agent user server",
@@ -99,16 +105,13 @@ GLOBAL_FLAGS = [
     "--token-file",
 ]
 
-# Keys without a default, which `config default` does not print.
+# Keys without a default, which `config default` does not print. `config_files` creates the files.
 OPTIONAL_CONFIG = {
     "node.id": 7,
     "cluster.expect_id": "00000000000000ab",
     "advertise.client": "127.0.0.1:1",
     "advertise.peer": "127.0.0.1:2",
     "advertise.http": "127.0.0.1:3",
-}
-# The same for sections that release 3b18888 lacks. `config_files` creates the files.
-OPTIONAL_SECURITY_CONFIG = {
     "auth.keyring": "keyring",
     "tls.ca": "tls/ca.crt",
     "tls.cert": "tls/node.crt",
@@ -118,9 +121,10 @@ OPTIONAL_SECURITY_CONFIG = {
     "tls.http": "allow",
     "tls.peer_names": ["node"],
     "tracing.endpoint": "http://127.0.0.1:4",
+    "tls.ca_key": "tls/ca.key",
+    "tls.lifetime_ms": 86_400_000,
+    "tls.private_metrics": True,
 }
-# The same for the release that has the section `balancer`.
-OPTIONAL_RENEWAL_CONFIG = {"tls.ca_key": "tls/ca.key", "tls.lifetime_ms": 86_400_000}
 
 
 def parallel(function, items):
@@ -165,6 +169,14 @@ def _types(scope, messages, enums):
             yield f"field {name}.{field.text(1)} = {field.number(3)}: {kind}"
 
 
+def metrics(page):
+    """Returns a line for each metric in the text of docs/reference/metrics.md, and for each of its labels."""
+    lines = []
+    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\|", page, re.M):
+        lines += [f"{name} {kind}", *(f"{name} label {label}" for label in re.findall(r"\w+", labels))]
+    return lines
+
+
 def parses(sandbox, line):
     """Arguments are validated from left to right, so a final --help checks them and runs nothing."""
     result = subprocess.run(
@@ -188,8 +200,8 @@ def command_line(sandbox, command=""):
     def samples(*names):
         return next((VALUES[name] for name in names if name in VALUES), "3").split()
 
-    # PROGRAM follows `--`, after which --help has no effect.
-    positional = [name for name in re.findall(r"^  [<\[]([A-Z_]+)[>\]]", text, re.M) if name != "PROGRAM"]
+    # A program follows `--`, after which --help has no effect.
+    positional = re.findall(r"^  [<\[](?!PROGRAM|COMMAND)([A-Z_]+)[>\]]", text, re.M)
     arguments = [samples(f"{command} {name}", name) for name in positional]
     for short, long, value in re.findall(r"^  (?:(-\w), |    )(--[\w-]+)(?: <(.*?)>)?", text, re.M):
         is_inherited = command and long in GLOBAL_FLAGS
@@ -218,9 +230,7 @@ def config(sandbox):
     """Returns {key: a valid value}."""
     sections = sandbox.json("config", "default")
     defaults = {f"{name}.{key}": value for name in sections for key, value in sections[name].items()}
-    security = OPTIONAL_SECURITY_CONFIG if "auth" in sections else {}
-    renewal = OPTIONAL_RENEWAL_CONFIG if "balancer" in sections else {}
-    return {**defaults, **OPTIONAL_CONFIG, **security, **renewal}
+    return {**defaults, **OPTIONAL_CONFIG}
 
 
 def config_files(sandbox):
@@ -234,34 +244,36 @@ def config_file(settings):
     return "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
 
 
-def service_files(sandbox, release):
+def service_files(sandbox):
     """Returns {file name: the stored service}. The cluster has no agents, so nothing is started."""
-    if release == "3b18888":
-        sandbox.cluster(1, 1)
-        sandbox.output("namespaces", "create", "pictures")
-        return {path.name: _applied(sandbox, path) for path in sorted((GOLDEN / release).glob("services/*"))}
     sandbox.output("tls", "keygen", "keyring")
     sandbox.cluster(1, 1, "--set", "auth.keyring=keyring")
     for secret in SECRETS:
         sandbox.output("secret", "set", secret, "--generate")
+    sandbox.output("tls", "init")
+    sandbox.output("tls", "issue", "server", "shop", "--host", "shop.example.com")
+    pem = "".join((sandbox.dir / "tls" / name).read_text() for name in ["shop.crt", "shop.key"])
+    sandbox.output("secret", "set", "shop-tls", "--file", sandbox.write("shop.pem", pem))
     sandbox.output("namespaces", "create", "pictures")
     for site in ["east", "west"]:
         sandbox.output("site", "add", site)
+    sandbox.output("namespace", "host-names", "default", "--allow", "*")
+    sandbox.output("namespace", "allow", "default", *(f"--{option}=*" for option in POD_OPTIONS))
     stored = {}
-    for path in sorted((GOLDEN / release).glob("services/*")):
+    for path in sorted(PINNED.glob("services/*")):
         stored[path.name] = _applied(sandbox, sandbox.write(path.name, _applicable(path, path.stem)))
-    sandbox.output("guard", "policy", "set", "--file", GOLDEN / release / "policy.toml")
+    sandbox.output("guard", "policy", "set", "--file", PINNED / "policy.toml")
     stored["policy.toml"] = sandbox.json("guard", "policy", "get", "production")
-    sandbox.output("auth", "role", "apply", "deployer", "--file", GOLDEN / release / "role.toml")
+    sandbox.output("auth", "role", "apply", "deployer", "--file", PINNED / "role.toml")
     stored["role.toml"] = sandbox.json("auth", "role", "show", "deployer")
     return stored
 
 
-def exported_recipes(sandbox, release):
+def exported_recipes(sandbox):
     """Like `service_files`, which must have run, but with the release's copy of each built-in recipe."""
-    fixture.extract(GOLDEN / release / "recipes.tar.xz", sandbox.dir)
+    fixture.extract(PINNED / "recipes.tar.xz", sandbox.dir)
     stored = {}
-    for path in sorted((GOLDEN / release).glob("services/*")):
+    for path in sorted(PINNED.glob("services/*")):
         text = _applicable(path, f"exported-{path.stem}")
         text, count = re.subn(r'^recipe = "(?=\w)', 'recipe = "./recipes/', text, flags=re.M)
         if count:

@@ -30,8 +30,8 @@ class FixtureCase(unittest.TestCase):
         actual = until("the contents are readable", lambda: archive_fixture.contents(self.sandbox, history))
         self.assertEqual(differences(expected, actual), [])
 
-    def resume_invocations(self, sdk):
-        shops = archive_fixture.shops(self.sandbox, sdk)
+    def resume_invocations(self):
+        shops = archive_fixture.shops(self.sandbox, "current")
         for shop in shops:
             shop.resume()
         return shops
@@ -43,9 +43,10 @@ class DirectoriesTest(FixtureCase):
         cluster_fixture.reopen_controllers(
             sandbox, *archive_fixture.SETTINGS, "--set", "snapshots.encrypt=true"
         )
+        sandbox.wait_replicated(len(cluster_fixture.NODES))
         self.assert_contents(EXPECTED["directories"], history=True)
         self.assertEqual(differences(EXPECTED["moves"], archive_fixture.moves(sandbox)), [])
-        shops = self.resume_invocations("current")
+        shops = self.resume_invocations()
         self.assert_archive_verifies()
         self.assert_namespace_restores()
         self.assert_namespace_moves_again()
@@ -93,7 +94,7 @@ class RestoreTest(FixtureCase):
 
     def test_encrypted_archive_restores_to_a_time_and_invocations_resume(self):
         self.assert_restores(EXPECTED["times"]["suspended"], EXPECTED["suspended"])
-        for shop in self.resume_invocations("a3f745fc"):
+        for shop in self.resume_invocations():
             shop.assert_finished_once()
 
     def test_archive_restores_to_its_end(self):

@@ -48,6 +48,7 @@ class DirectoriesTest(FixtureCase):
         with applications.exclusive(cluster_fixture.ARCHIVE), Hosts() as sandbox:
             fixture.extract(cluster_fixture.ARCHIVE, sandbox.dir)
             cluster_fixture.reopen_controllers(sandbox)
+            sandbox.wait_replicated(len(cluster_fixture.NODES))
             self.assert_contents(sandbox, EXPECTED["directories"], history=True)
             cluster_fixture.assert_consistent(sandbox)
             cluster_fixture.start_agents(sandbox)

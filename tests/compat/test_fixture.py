@@ -22,6 +22,7 @@ class FixtureTest(unittest.TestCase):
         with Sandbox() as sandbox:
             fixture.extract(fixture.ARCHIVE, sandbox.dir)
             sandbox.serve("node-1")
+            self.assertGreaterEqual(sandbox.json("status")["cluster_version"], fixture.OLDEST_LIVE_VERSION)
             actual = fixture.contents(sandbox, history=True)
             self.assertEqual(differences(EXPECTED["data_directory"], actual), [])
             self.assert_writable(sandbox)

@@ -5,13 +5,14 @@ import unittest
 
 from tests.compat import applications
 from tests.compat.applications import built_program, python_program, run_entities
-from tests.compat.harness import DEADLINE, HERE, Sandbox, binary, until
+from tests.compat.harness import DEADLINE, HERE, RELEASE, Sandbox, binary, until
 from tests.compat.invocations import Shop
+from tests.compat.workflows import Office
 
 
-def programs_with_each_sdk(name, *releases):
-    """Returns the commands of a released program in Rust, and in Python with these SDKs and today's."""
-    python = {f"python-{sdk}": python_program(name, sdk, binary()) for sdk in [*releases, "current"]}
+def programs_with_each_sdk(name):
+    """Returns the commands of a released program in Rust, and in Python with the released SDK and today's."""
+    python = {f"python-{sdk}": python_program(name, sdk, binary()) for sdk in [RELEASE, "current"]}
     return {"rust": [built_program(f"released-{name}")], **python}
 
 
@@ -36,13 +37,13 @@ class ReleasedEntitiesTest(unittest.TestCase):
             environment = {"PYTHONPATH": applications.python_sdk(sdk)}
             return set(subprocess.check_output(command, env=environment, text=True).splitlines())
 
-        released = api("7c20a0b") | api("a3f745fc")
+        released = api(RELEASE)
         self.assertIn("holdfast.entity.Context.set_timer takes delay at position 2", released)
         self.assertIn("holdfast.entity.Context.sleep takes seconds at position 1", released)
         self.assertEqual(sorted(released - api("current")), [])
 
     def test_programs_call_each_other(self):
-        programs = programs_with_each_sdk("entities", "7c20a0b", "a3f745fc")
+        programs = programs_with_each_sdk("entities")
         names = list(programs)
         with Sandbox() as sandbox:
             sandbox.cluster(1, 1)
@@ -78,7 +79,7 @@ class ReleasedEntitiesTest(unittest.TestCase):
 
 class ReleasedDurableTest(unittest.TestCase):
     def test_programs_call_each_other(self):
-        programs = programs_with_each_sdk("durable", "a3f745fc")
+        programs = programs_with_each_sdk("durable")
         names = list(programs)
         with Sandbox() as sandbox:
             sandbox.cluster(1, 1)
@@ -90,3 +91,18 @@ class ReleasedDurableTest(unittest.TestCase):
                 run_entities(sandbox, [effects, *programs[caller]], member, "test")
                 run_entities(sandbox, programs[caller], member, "call")
             self.assertEqual([member.stop() for member in members], [0] * len(members))
+
+
+class ReleasedWorkflowsTest(unittest.TestCase):
+    def test_current_sdk_takes_over_from_the_released_one(self):
+        released, current = (python_program("workflows", sdk, binary()) for sdk in [RELEASE, "current"])
+        with Sandbox() as sandbox:
+            sandbox.cluster(1, 1)
+            for program in [released, current]:
+                run_entities(sandbox, [f"SHOP_EFFECTS={sandbox.dir}/test-kit.effects", *program], "", "test")
+            office = Office(sandbox, "office", released)
+            office.declare()
+            office.suspend()
+            office.program = current
+            office.resume()
+            office.assert_finished_once()

@@ -1,60 +1,33 @@
-"""Every released name still exists. Additions are allowed, and text meant for people is not compared."""
+"""Every name of the previous release still exists. Text meant for people is not compared."""
 
 import json
-import re
 import unittest
 
 from tests.compat import surface
-from tests.compat.applications import Hosts
+from tests.compat.applications import ROOT, Hosts
 from tests.compat.feature_tour import UNSAMPLED_METRICS, FeatureTour
-from tests.compat.harness import GOLDEN, HERE, Sandbox, binary, differences, golden
+from tests.compat.harness import RELEASE, Sandbox, binary, differences, golden
 from tests.compat.operations_tour import OperationsTour
-from tests.compat.surface import RELEASES
-from tests.compat.tour import RARE_METRICS, Tour
+from tests.compat.surface import PINNED
+from tests.compat.tour import Tour
+from tests.compat.workload_tour import WorkloadTour
 
 
 def golden_lines(name, prefixes=""):
-    """Returns the lines of all releases that have the file."""
-    text = "".join(path.read_text() for path in GOLDEN.glob(f"*/{name}"))
-    lines = sorted({line for line in text.splitlines() if line.startswith(prefixes)})
+    lines = [line for line in (PINNED / name).read_text().splitlines() if line.startswith(prefixes)]
     assert lines, f"{name} has no {prefixes} lines"
     return lines
 
 
 def golden_commands():
-    return [item for release in RELEASES for item in golden(f"{release}/command-line.json").items()]
-
-
-def with_member_defaults(stored):
-    """A new entity application has a longer `stop_grace`, and is ready only once it listens."""
-    for service in stored.values():
-        spec = service.get("spec", {})
-        if spec.get("entities") and not spec["external"]:
-            launch = spec["launch"]
-            launch["stop_grace_ms"] = {10_000: 40_000}.get(launch["stop_grace_ms"], launch["stop_grace_ms"])
-            launch["probe"] = launch["probe"] or {"ask": {"tcp": "entities"}}
-    return stored
-
-
-def stored_services(release):
-    """Returns what a release stored for its files, but with today's default of no limit on restarts."""
-    stored = with_member_defaults(golden(f"{release}/services.json"))
-    for name, service in stored.items():
-        if "spec" not in service:
-            continue
-        text = (GOLDEN / release / "services" / name).read_text()
-        if not re.search(r"\bmax *[=:] *5\b", text[text.find("restart") :]):
-            for spec in [service["spec"], *(part["spec"] for part in service["spec"].get("components", []))]:
-                if spec["restarts"]["max"] == 5:
-                    spec["restarts"]["max"] = 2**32 - 1
-    return stored
+    return golden(f"{RELEASE}/command-line.json").items()
 
 
 class StaticTest(unittest.TestCase):
     maxDiff = None
 
     def test_protobuf_definitions(self):
-        current = set(surface.protobuf(HERE.parents[1] / "proto"))
+        current = set(surface.protobuf(ROOT / "proto"))
         self.assertEqual([line for line in golden_lines("protobuf.txt") if line not in current], [])
 
     def test_commands_flags_and_values_parse(self):
@@ -82,12 +55,9 @@ class StaticTest(unittest.TestCase):
     def test_config_keys_and_their_variables(self):
         with Sandbox() as sandbox:
             surface.config_files(sandbox)
-            settings = {}
-            for release in RELEASES:
-                released = golden(f"{release}/config.json")
-                file = sandbox.write("holdfast.toml", surface.config_file(released))
-                self.assertTrue(sandbox.json("config", "check", "--config", file)["valid"], release)
-                settings.update(released)
+            settings = golden(f"{RELEASE}/config.json")
+            file = sandbox.write("holdfast.toml", surface.config_file(settings))
+            self.assertTrue(sandbox.json("config", "check", "--config", file)["valid"])
             # An unknown variable is ignored, so these prove that they are read by being invalid.
             environment = {
                 "HOLDFAST_" + key.upper().replace(".", "_"): json.dumps(value)
@@ -102,28 +72,11 @@ class StaticTest(unittest.TestCase):
                 [name for name, result in zip(environment, results) if result.returncode != 2], []
             )
 
-    def test_service_files_of_3b18888_mean_the_same(self):
-        expected = stored_services("3b18888")
-        # An intended change: a drain now ends once the instance is idle, so its default limit is longer.
-        for name, service in expected.items():
-            if not re.search(
-                r"^ *drain *[=:]", (GOLDEN / "3b18888/services" / name).read_text(), re.MULTILINE
-            ):
-                self.assertEqual(service["spec"]["traffic"]["drain_ms"], 10_000)
-                service["spec"]["traffic"]["drain_ms"] = 300_000
+    def test_service_files_and_recipes_mean_the_same(self):
+        expected = golden(f"{RELEASE}/services.json")
         with Sandbox() as sandbox:
-            self.assertEqual(differences(expected, surface.service_files(sandbox, "3b18888")), [])
-
-    def test_recipes_and_other_files_of_7c20a0b_mean_the_same(self):
-        with Sandbox() as sandbox:
-            actual = surface.service_files(sandbox, "7c20a0b")
-        self.assertEqual(differences(stored_services("7c20a0b"), actual), [])
-
-    def test_recipes_and_other_files_of_a3f745fc_mean_the_same(self):
-        expected = with_member_defaults(golden("a3f745fc/services.json"))
-        with Sandbox() as sandbox:
-            built_in = surface.service_files(sandbox, "a3f745fc")
-            exported = surface.exported_recipes(sandbox, "a3f745fc")
+            built_in = surface.service_files(sandbox)
+            exported = surface.exported_recipes(sandbox)
         with self.subTest("built in"):
             self.assertEqual(differences(surface.with_newer_recipes(expected, built_in), built_in), [])
         with self.subTest("exported"):
@@ -131,10 +84,14 @@ class StaticTest(unittest.TestCase):
             specs = {name: {"spec": expected[name]["spec"]} for name in exported}
             self.assertEqual(differences(specs, exported), [])
 
-    def test_rare_metric_names(self):
+    def test_documented_metrics(self):
+        """`make check` compares this page with the code."""
+        current = surface.metrics((ROOT / "docs/reference/metrics.md").read_text())
+        self.assertEqual([line for line in golden_lines("metrics.txt") if line not in current], [])
+
+    def test_unsampled_metric_names(self):
         program = binary().read_bytes()
-        names = RARE_METRICS + UNSAMPLED_METRICS
-        self.assertEqual([name for name in names if name.encode() not in program], [])
+        self.assertEqual([name for name in UNSAMPLED_METRICS if name.encode() not in program], [])
 
 
 class LiveTest(unittest.TestCase):
@@ -167,7 +124,9 @@ class LiveTest(unittest.TestCase):
         self.assert_observed("instance")
 
 
-class FeatureTest(unittest.TestCase):
+class ToursTest(unittest.TestCase):
+    """The JSON keys, metrics, routes and variables of the other tours."""
+
     maxDiff = None
 
     def assert_tour(self, tour, file):
@@ -176,8 +135,11 @@ class FeatureTest(unittest.TestCase):
             observed = tour(sandbox, expected).run()
         self.assertEqual([line for line in expected if line not in observed], [])
 
-    def test_json_keys_metrics_routes_and_variables_of_7c20a0b(self):
+    def test_features(self):
         self.assert_tour(FeatureTour, "feature-tour.txt")
 
-    def test_json_keys_metrics_routes_and_variables_of_a3f745fc(self):
+    def test_operations(self):
         self.assert_tour(OperationsTour, "operations-tour.txt")
+
+    def test_workloads(self):
+        self.assert_tour(WorkloadTour, "workload-tour.txt")

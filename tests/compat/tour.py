@@ -12,7 +12,7 @@ from tests.compat.wire import Channel
 TYPES = {bool: "boolean", int: "number", float: "number", str: "string", list: "array", dict: "object"}
 QUEUE = 'name = "queue"\ndriver = "queue"\nexternal = true\ninstances = {}\n'
 
-# The tour cannot provoke these reliably, so only their names are checked, in the binary.
+# The tour cannot provoke these reliably, so only the reference of the metrics is checked for them.
 RARE_METRICS = ["snapshot_fetched_bytes", "snapshot_retries", "snapshot_under_way", "snapshot_waiting"]
 
 # Scripts compare these keys with constants, so the constants are recorded too.

@@ -1,31 +1,26 @@
 """A rolling upgrade from HOLDFAST_OLDER to HOLDFAST_BIN under load. scripts/test-upgrade.sh runs it.
 
-An HTTP service, Redis and an entity application run throughout. If the older release has only the first,
-the others start after the upgrade, and then go through a second round of restarts. If it has built-in
-recipes and durable handlers, Redis uses the recipe, and invocations are suspended across the upgrade.
-With HOLDFAST_UPGRADE_TLS=1, the cluster has TLS and authorization.
+The cluster has TLS and authorization. An HTTP service, Redis and an entity application run throughout.
+Invocations are suspended, and a task's run stays open, across the upgrade.
 """
 
-import base64
 import contextlib
 import http.client
 import itertools
 import json
-import os
 import threading
 import time
 import unittest
 
-from tests.compat import applications
-from tests.compat.applications import Hosts, redis
-from tests.compat.harness import binary, free_address, http_get, until
+from tests.compat import applications, tasks
+from tests.compat.applications import redis
+from tests.compat.harness import RELEASE, Sandbox, binary, free_address, http_get, until
 from tests.compat.invocations import Shop
 from tests.compat.secured import SecuredHosts
 from tests.compat.wire import RpcError
+from tests.compat.workflows import Office
 
 PARTITIONS = 4
-ENTITIES_VERSION = 12
-RECIPES_VERSION = INVOCATIONS_VERSION = 14
 NAMESPACES = ["default", "team-a", "team-b"]
 WEB = {1: "default", 2: "web"}
 
@@ -113,12 +108,8 @@ class Load:
 class Applications:
     """Redis and the entity application, each with a client that runs until the context is left."""
 
-    def __init__(self, sandbox, version):
-        """They use the newest recipe and SDK of the older build, whose cluster version is `version`."""
+    def __init__(self, sandbox):
         self.sandbox = sandbox
-        is_built_in = version >= RECIPES_VERSION
-        self.recipe = applications.built_in_redis_recipe if is_built_in else applications.redis_recipe
-        self.sdk = "a3f745fc" if version >= INVOCATIONS_VERSION else "7c20a0b"
         self.listener = free_address()
         self.member_port = applications.free_port()
         self.stopped = threading.Event()
@@ -127,9 +118,9 @@ class Applications:
 
     def __enter__(self):
         sandbox = self.sandbox
-        applications.start_redis(sandbox, self.listener, self.recipe)
+        applications.start_redis(sandbox, self.listener)
         self.balancer = sandbox.start_balancer("lb-cache", "--service", "cache")
-        program = applications.python_program("entities", self.sdk, sandbox.binary)
+        program = applications.python_program("entities", RELEASE, sandbox.binary)
         self.run_members(program)
         arguments = applications.entity_arguments(sandbox, program, "bank", "load")
         self.caller = applications.Program(sandbox, "caller", arguments)
@@ -196,33 +187,27 @@ class Applications:
 
 class UpgradeTest(unittest.TestCase):
     def test_rolling_upgrade(self):
-        is_secured = os.environ.get("HOLDFAST_UPGRADE_TLS") == "1"
-        with (SecuredHosts if is_secured else Hosts)(binary("HOLDFAST_OLDER")) as sandbox:
+        with SecuredHosts(binary("HOLDFAST_OLDER")) as sandbox:
             self.sandbox = sandbox
             self.start_cluster()
             instances = self.instances()
-            version = self.cluster_version()
-            shops = [self.suspend_invocations()] if version >= INVOCATIONS_VERSION else []
-            with Load(sandbox, self.address) as load:
-                if version < ENTITIES_VERSION:
-                    self.replace_all(load, instances)
-                    until("the cluster version rises", lambda: self.cluster_version() >= ENTITIES_VERSION)
-                with Applications(sandbox, version) as running:
-                    # A Redis server forks to send its data to a replica.
-                    processes = until("the instances have started", running.processes)
-                    primary = applications.redis_primary(sandbox)
-                    self.replace_all(load, instances, running)
-                    certificates = sandbox.certificates() if is_secured else {}
-                    self.assertEqual(until("the instances run", running.processes), processes)
-                    self.assertEqual(applications.redis_primary(sandbox), primary, "Redis has failed over")
-                    self.update(running, processes)
-                    for shop in shops:
-                        shop.program = applications.python_program("durable", "current", binary())
-                        shop.resume()
-                        shop.assert_finished_once()
-                    if is_secured:
-                        sandbox.await_renewals(certificates)
-                        running.wait_for_progress()
+            suspended = self.suspend_invocations()
+            tasks.declare(sandbox)
+            tasks.write_open_runs(sandbox)
+            with Load(sandbox, self.address) as load, Applications(sandbox) as running:
+                # A Redis server forks to send its data to a replica.
+                processes = until("the instances have started", running.processes)
+                primary = applications.redis_primary(sandbox)
+                self.replace_all(load, instances, running)
+                certificates = sandbox.certificates()
+                self.await_newest_cluster_version()
+                self.assertEqual(until("the instances run", running.processes), processes)
+                self.assertEqual(applications.redis_primary(sandbox), primary, "Redis has failed over")
+                self.update(running, processes)
+                self.resume_invocations(suspended)
+                tasks.assert_open_runs_finish(sandbox, attempted=[1, 3])
+                sandbox.await_renewals(certificates)
+                running.wait_for_progress()
 
             unexpected = [
                 cause
@@ -236,9 +221,10 @@ class UpgradeTest(unittest.TestCase):
             self.assertEqual(self.instances(), instances, "instances were restarted")
 
             # The new agents must also be able to stop the processes that they adopted.
-            for service in ["web", "cache", "bank"]:
+            for service in ["web", "cache", "bank", "report"]:
                 sandbox.output("service", "delete", service, "--yes", "--wait")
-            self.assertEqual(sandbox.instance_processes(), {}, "processes have outlived their services")
+            # An agent's watchdog exits by itself after the last lease of a task.
+            until("only the agents are left", lambda: not sandbox.instance_processes())
             print(
                 f"{sum(map(len, load.written))} writes, {len(load.responses)} HTTP responses,",
                 f"{len(running.written)} Redis writes, {running.transfers()} transfers between entities",
@@ -246,10 +232,8 @@ class UpgradeTest(unittest.TestCase):
 
     def start_cluster(self):
         sandbox = self.sandbox
-        # Release 3b18888 has no keyring, and ignores the variable.
-        sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
-        sandbox.environment["HOLDFAST_AUTH_KEYRING"] = "keyring"
-        sandbox.cluster(3, PARTITIONS)
+        sandbox.output("tls", "keygen", "keyring")
+        sandbox.cluster(3, PARTITIONS, "--set", "auth.keyring=keyring")
         for namespace in NAMESPACES[1:]:
             sandbox.output("namespaces", "create", namespace)
         for zone in "abc":
@@ -264,22 +248,35 @@ class UpgradeTest(unittest.TestCase):
         return http_get(self.address, "/", self.sandbox.https)[0] == 200
 
     def suspend_invocations(self):
-        shop = Shop(
-            self.sandbox, "shop", applications.python_program("durable", "a3f745fc", self.sandbox.binary)
-        )
-        shop.declare()
-        shop.suspend()
-        return shop
+        """Returns the applications, by the names of their programs."""
+        sandbox = self.sandbox
+        suspended = {"durable": Shop(sandbox, "shop"), "workflows": Office(sandbox, "office")}
+        for name, application in suspended.items():
+            application.program = applications.python_program(name, RELEASE, sandbox.binary)
+            application.declare()
+            application.suspend()
+        return suspended
 
-    def cluster_version(self):
-        return self.sandbox.json("status")["cluster_version"]
+    def resume_invocations(self, suspended):
+        for name, application in suspended.items():
+            application.program = applications.python_program(name, "current", binary())
+            application.resume()
+        for application in suspended.values():
+            application.assert_finished_once()
 
-    def replace_all(self, load, instances, running=None):
+    def await_newest_cluster_version(self):
+        """The cluster must reach the version with which the binary under test creates a new one."""
+        with Sandbox() as new:
+            new.cluster(1, 1)
+            newest = cluster_version(new)
+        until(f"the cluster has version {newest}", lambda: cluster_version(self.sandbox) == newest)
+
+    def replace_all(self, load, instances, running):
         """Restarts each controller, agent and load balancer with the binary under test."""
 
         def wait_for_progress():
-            for clients in filter(None, [load, running]):
-                clients.wait_for_progress()
+            load.wait_for_progress()
+            running.wait_for_progress()
 
         wait_for_progress()
         for controller in self.sandbox.controllers:
@@ -296,8 +293,7 @@ class UpgradeTest(unittest.TestCase):
         self.replace(self.balancer)
         until("the load balancer serves again", self.is_served)
         load.outages.append((down, time.monotonic()))
-        if running:
-            self.replace(running.balancer)
+        self.replace(running.balancer)
         wait_for_progress()
         self.sandbox.binary = binary()
 
@@ -356,6 +352,10 @@ class UpgradeTest(unittest.TestCase):
                     stored = {(kv.text(1), kv.text(5), kv.number(3)) for kv in response.messages(2)}
                     lost = [key for key, revision in written if (key, key, revision) not in stored]
                     self.assertEqual(lost, [], f"{controller.name} lost writes to {namespace}")
+
+
+def cluster_version(sandbox):
+    return sandbox.json("status")["cluster_version"]
 
 
 def is_running(pid):
