@@ -123,6 +123,21 @@ fn budget_uses(gate: &Gate) -> Vec<v1::BudgetUse> {
     for (name, tally) in &state.zones {
         uses.push(describe(format!("zone:{name}"), tally, |budgets| budgets.zone));
     }
+    for (rule, windows) in [
+        ("rate", gate.window_uses(|policy| policy.rate)),
+        ("blast_radius", gate.window_uses(|policy| policy.blast_radius)),
+    ] {
+        uses.extend(
+            windows
+                .into_iter()
+                .map(|(window_ms, (permits, limit))| v1::BudgetUse {
+                    scope: format!("{rule}:{:?}", std::time::Duration::from_millis(window_ms)),
+                    instances: state.total.instances,
+                    disrupted: permits,
+                    limit,
+                }),
+        );
+    }
     uses
 }
 

@@ -1,6 +1,6 @@
 //! The guard's evaluator. `apply`, the planner and the dry runs all decide with a [`Gate`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::injected_bug::{self, InjectedBug};
 
@@ -103,6 +103,28 @@ impl Gate {
         let enforced = self.policies.iter().filter(|policy| !policy.audit_only);
         let limits = enforced.filter_map(|policy| scope(policy.max_unavailable.as_ref()?));
         limits.map(|limit| limit.of(instances)).min()
+    }
+
+    /// For each window length that `rule` selects in a policy, the permits that count in it now and the lowest enforced limit.
+    pub fn window_uses(
+        &self,
+        rule: fn(&GuardPolicy) -> Option<WindowLimit>,
+    ) -> BTreeMap<u64, (u32, Option<u32>)> {
+        let mut uses = BTreeMap::new();
+        for policy in &self.policies {
+            let Some(window) = rule(policy) else { continue };
+            let recorded = self.state.windows.get(&window.window_ms).into_iter();
+            let counting = recorded
+                .flat_map(|window| &window.expiring)
+                .filter(|(at_ms, _)| **at_ms > self.now_ms);
+            let used: u32 = counting.map(|(_, permits)| permits).sum();
+            let (_, lowest) = uses.entry(window.window_ms).or_insert((used, None));
+            if !policy.audit_only {
+                let allowed = window.instances.map(|limit| limit.of(self.state.total.instances));
+                *lowest = allowed.into_iter().chain(*lowest).min();
+            }
+        }
+        uses
     }
 
     /// The subject to which the planner's permits for `action` are attributed: the last one that requested it.

@@ -317,6 +317,15 @@ async fn rate_delays_and_blast_radius_halts_until_a_reset() -> Result<()> {
         "{decision:?}"
     );
     fixture.await_metric("holdfast_guard_permits_total 1").await?;
+    let status = admin.json("guard status web")?;
+    let rate = status["budgets"]
+        .as_array()
+        .and_then(|budgets| budgets.last())
+        .context("no budgets")?;
+    assert!(
+        rate["scope"] == "rate:3600s" && rate["disrupted"] == 1 && rate["limit"] == 1,
+        "{rate}"
+    );
 
     fixture.write(admin, "blast_radius = { instances = 2, per = '2h' }")?;
     admin.check("service apply web.toml --wait", 0, &[])?;

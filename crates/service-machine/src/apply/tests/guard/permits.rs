@@ -253,6 +253,23 @@ fn rate_limit_slides() {
 }
 
 #[test]
+fn use_of_a_window_counts_only_its_recent_permits() {
+    let mut replica = running(GuardPolicy {
+        rate: window(2),
+        ..GuardPolicy::default()
+    });
+    assert!(evict(&mut replica, 1).allowed);
+    for (now_ms, permits) in [(1000, 1), (20_000, 0)] {
+        let gate = crate::guard::Gate::of(&all(&replica), now_ms, now_ms);
+        assert_eq!(
+            gate.window_uses(|policy| policy.rate),
+            [(16_000, (permits, Some(2)))].into()
+        );
+        assert!(gate.window_uses(|policy| policy.blast_radius).is_empty());
+    }
+}
+
+#[test]
 fn blast_radius_halts_until_it_is_reset() {
     let policy = GuardPolicy {
         blast_radius: window(2),
