@@ -200,7 +200,7 @@ impl Operator {
             Action::Wait(seconds) => return self.wait(*seconds),
             Action::Apply(edits) => self.edit(edits),
             Action::ApplyAndUpgrade(behavior) => {
-                self.edit(&[Edit::Release(*behavior)]);
+                self.edit(&[Edit::Release(behavior)]);
                 self.world.omits_plans = false;
                 self.script.push("# upgrade from cluster version 13".to_owned());
             }
