@@ -39,6 +39,7 @@ VALUES = {
     "guard override request --ttl": "10s 1h",
     "restore --to": "2026-03-01T12:30:14 2026-03-01T12:30:14.250 2026-03-01T12:30:14+02:00 latest",
     "service backup restore --time": "2026-03-01T12:30:14 latest",
+    "setup --port": "2379",
     "setup --roles": "controller agent lb controller,agent,lb",
     "setup --ttl": "10s 1h 30d",
     "site add --capacity": "3",
