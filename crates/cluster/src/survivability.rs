@@ -54,6 +54,10 @@ fn explain(remedy: &Remedy) -> String {
         Remedy::Thaw => {
             "let the balancer spread the voters over the zones: `holdfast partition thaw`".to_owned()
         }
+        Remedy::AwaitSpread(partitions) => format!(
+            "wait for the balancer to spread the voters of {}, most of which are in one zone",
+            named("partition", partitions.iter())
+        ),
         Remedy::AwaitPlacement => "wait for replicas to be placed and to catch up".to_owned(),
         Remedy::AddNodesForFive => "add nodes: five voters need five, so partitions have three".to_owned(),
         Remedy::EvenOutZones => {
@@ -124,7 +128,7 @@ pub(crate) fn notices(
                 "node {id} is lost, and its replicas are replaced; if it will never return: `holdfast node remove {id} --destroyed`"
             )),
             Presence::Probation => notices.push(format!(
-                "node {id} was lost, and receives replicas once it has been reachable for a while"
+                "node {id} was lost, and receives only the replicas that its zone lacks until it has been reachable for a while"
             )),
             Presence::Lost | Presence::Present => {}
         }

@@ -17,7 +17,7 @@ use types::limits::{HIGH_REPLICATION_FACTOR, REPLICATION_FACTOR};
 use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::input::ObservedCluster;
-use crate::zones::VoterTargets;
+use crate::zones::{Topology, VoterTargets};
 
 /// The failures that every partition survives, the meta partition included.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +60,8 @@ pub enum Remedy {
     AddZone,
     /// The voters could be placed better, but the balancer is frozen.
     Thaw,
+    /// These partitions have a majority of their voters in one zone, although enough zones are reachable.
+    AwaitSpread(Vec<PartitionId>),
     /// Replicas are being added or moved.
     AwaitPlacement,
     /// Five voters are set, but there are fewer than five active nodes.
@@ -180,6 +182,25 @@ pub fn assess(map: &ClusterMap, observed: &ObservedCluster) -> Survivability {
     assessed
 }
 
+/// The partitions whose groups have several voters, and a majority, in one zone.
+fn crowded_partitions(map: &ClusterMap, observed: &ObservedCluster) -> Vec<PartitionId> {
+    let topology = Topology::new(map);
+    let is_crowded = |id: &u32| {
+        let Some(group) = observed.led_group(*id) else {
+            return false;
+        };
+        let nodes = group.voters.iter().filter_map(|voter| group.nodes.get(voter));
+        let voters: Vec<NodeId> = nodes.copied().collect();
+        let most = voters
+            .iter()
+            .map(|node| topology.neighbours(*node, &voters))
+            .max();
+        most.is_some_and(|neighbours| neighbours >= (voters.len() / 2).max(1))
+    };
+    let ids = map.partitions.iter().map(|partition| partition.id);
+    ids.filter(is_crowded).map(PartitionId).collect()
+}
+
 fn remedy(map: &ClusterMap, observed: &ObservedCluster, assessed: &Survivability) -> Option<Remedy> {
     if let Some(partition) = assessed.leaderless.first() {
         return Some(Remedy::RestoreQuorum(*partition));
@@ -205,6 +226,12 @@ fn remedy(map: &ClusterMap, observed: &ObservedCluster, assessed: &Survivability
     }
     if needs_zone && map.cluster.as_ref().is_some_and(|cluster| cluster.frozen) {
         return Some(Remedy::Thaw);
+    }
+    if needs_zone {
+        let crowded = crowded_partitions(map, observed);
+        if !crowded.is_empty() {
+            return Some(Remedy::AwaitSpread(crowded));
+        }
     }
     if needs_zone || assessed.node_failures < targets.data / 2 {
         return Some(Remedy::AwaitPlacement);

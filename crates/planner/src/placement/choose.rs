@@ -13,11 +13,12 @@ use crate::zones::{with, without};
 /// How well a node suits a new voter. The lowest rank is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
-    pub(super) is_on_probation: bool,
     /// The partition's other voters in its zone.
     pub(super) neighbours: usize,
     /// Whether the partition would no longer survive the loss of some zone.
     pub(super) weakens: bool,
+    /// It ranks below the zones, because a node that may fail again is a smaller risk than two voters that fail together.
+    pub(super) is_on_probation: bool,
     /// Whether it is receiving as many replicas as a repair may send to one node. Only set for such a repair.
     pub(super) is_saturated: bool,
     pub(super) load: usize,

@@ -34,7 +34,8 @@ impl<'a> Planning<'a> {
         self.steps.len() * 4 < self.policy.changes_in_flight
     }
 
-    /// The best node to take over a voter, if it would spread the voters over the zones at least as well.
+    /// The best node to take over a voter, if it would spread the voters over the zones at least as well. One on
+    /// probation must spread them better.
     fn successor(
         &self,
         partition: &Partition,
@@ -54,7 +55,8 @@ impl<'a> Planning<'a> {
             return Some(candidate);
         }
         let is_allowed = self.topology.allows_move(&before, from, candidate.node);
-        (is_allowed && !candidate.is_on_probation).then_some(candidate)
+        let spreads = candidate.neighbours < self.topology.neighbours(from, &before);
+        (is_allowed && (spreads || !candidate.is_on_probation)).then_some(candidate)
     }
 
     /// The voters, those on the most loaded nodes first.

@@ -126,7 +126,10 @@ fn remedy_names_what_limits_the_cluster() {
     assert_eq!(remedy_of("abc", &[THREE]), None);
     assert_eq!(remedy_of("ab-", &[THREE]), Some(Remedy::LabelNodes(nodes(&[3]))));
     assert_eq!(remedy_of("aba", &[THREE]), Some(Remedy::AddZone));
-    assert_eq!(remedy_of("abac", &[THREE]), Some(Remedy::AwaitPlacement));
+    assert_eq!(
+        remedy_of("abac", &[THREE]),
+        Some(Remedy::AwaitSpread(vec![PartitionId::META]))
+    );
     assert_eq!(remedy_of("abcab", &[FIVE, THREE]), Some(Remedy::SetFiveVoters));
     assert_eq!(
         remedy_of("abcaa", &[THREE, THREE]),

@@ -5,6 +5,7 @@ use machine::record::meta::{Presence, Replication};
 use super::*;
 use crate::membership::{GroupMembership, MembershipChange, next_change};
 use crate::placement::{Obstacle, obstacles};
+use crate::survivability::{Remedy, assess};
 
 impl Model {
     /// A converged cluster with a node for each character of `zones`, which join one at a time.
@@ -197,6 +198,28 @@ fn cluster_heals_after_losing_a_zone_and_survives_one_more_node() {
     model.lose(1);
     model.run();
     assert!(model.layouts()[1..].iter().all(|layout| layout == "abb"));
+}
+
+#[test]
+fn voters_return_to_a_zone_while_it_is_on_probation() {
+    let mut model = Model::in_zones("abcabc", 12, 3);
+    model.lose(3);
+    model.lose(6);
+    model.run();
+    for node in [3, 6] {
+        model.observed.alive.insert(NodeId(node));
+        model.map.nodes[node as usize - 1].set_presence(Presence::Probation);
+    }
+    model.step_groups();
+    let remedy = assess(&model.map, &model.observed).remedy;
+    assert_eq!(
+        remedy,
+        Some(Remedy::AwaitSpread((1..=12).map(PartitionId).collect()))
+    );
+    model.run();
+    let layouts = model.layouts();
+    assert!(layouts[1..].iter().all(|layout| layout == "abc"), "{layouts:?}");
+    assert!(assess(&model.map, &model.observed).survives_any_zone());
 }
 
 #[test]
