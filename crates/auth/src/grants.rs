@@ -192,10 +192,27 @@ impl Grants {
                 Permission::on(verb, Resource::Services, namespace, name)
             }
             Some((namespace, name)) => Permission::on(Verb::Apply, Resource::Services, namespace, name),
+            None if verb == Verb::Read && is_journal(space) => {
+                return format!("`read keys` and `write keys` in the request journal {space:.128}");
+            }
             None => Permission::within(verb, resource, space),
         }
         .to_string()
     }
+}
+
+/// Whether a namespace has the name of a request journal. That holds the credentials and responses of a service's users, so
+/// only those who may write it can read it.
+fn is_journal(space: &str) -> bool {
+    let parsed = || {
+        let (length, names) = space.strip_prefix("requests.")?.split_once('.')?;
+        let (namespace, service) = names.split_at_checked(length.parse().ok()?)?;
+        Some(types::id::journal_namespace(
+            namespace,
+            service.strip_prefix('.')?,
+        ))
+    };
+    parsed().is_some_and(|name| name == space)
 }
 
 /// The access that roles give to a key space. That of a service follows the permissions on the service.
@@ -217,9 +234,10 @@ fn role_access(policy: &Policy, principal: &Principal, space: &str) -> KeyAccess
                 permission.resource = resource;
                 policy.allows(principal, &permission)
             };
+            let may_write = may(Verb::Write, Resource::Keys);
             KeyAccess::whole(
-                may(Verb::Read, Resource::Keys),
-                may(Verb::Write, Resource::Keys),
+                may(Verb::Read, Resource::Keys) && (may_write || !is_journal(space)),
+                may_write,
                 may(Verb::Write, Resource::EtcdUsers),
             )
         }

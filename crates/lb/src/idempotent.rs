@@ -76,8 +76,8 @@ impl Proxy {
         done.map(|(response, _)| response)
     }
 
-    /// Forwards the request with retries. Returns the response and its journal entry. A 502, 503 or 504
-    /// response has no entry, so that a retry executes the request again.
+    /// Forwards the request with retries. Returns the response and its journal entry. A transient
+    /// failure has no entry, so that a retry executes the request again.
     async fn execute(
         &self,
         rules: &JournalConfig,
@@ -89,14 +89,9 @@ impl Proxy {
                 Err(Rejection::Aborted) => continue,
                 upstream => upstream?,
             };
-            let unavailable = matches!(
-                upstream.response.status(),
-                StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT
-            );
-            if let Some((response, stored)) =
-                buffer_response(upstream, rules.bytes, stored_request.fingerprint()).await
-            {
-                return Ok((response, (!unavailable).then_some(stored)));
+            let is_final = !is_transient(upstream.response.status());
+            if let Some((response, stored)) = buffer_response(upstream, rules.bytes, stored_request).await {
+                return Ok((response, is_final.then_some(stored)));
             }
         }
         Err(Rejection::Aborted)
@@ -130,12 +125,25 @@ impl Proxy {
     }
 }
 
+/// Returns whether the same request may succeed later, once the service has recovered or has granted access.
+fn is_transient(status: StatusCode) -> bool {
+    status.is_server_error()
+        || matches!(
+            status,
+            StatusCode::UNAUTHORIZED
+                | StatusCode::FORBIDDEN
+                | StatusCode::REQUEST_TIMEOUT
+                | StatusCode::TOO_EARLY
+                | StatusCode::TOO_MANY_REQUESTS
+        )
+}
+
 /// Buffers a response for the journal. A body longer than `max_bytes` is streamed to the client instead, and
 /// journaled without its body. Returns `None` if the connection to the instance breaks.
 async fn buffer_response(
     upstream: UpstreamResponse,
     max_bytes: usize,
-    fingerprint: u64,
+    request: &StoredRequest,
 ) -> Option<(Response<ResponseBody>, StoredResponse)> {
     let UpstreamResponse {
         mut response,
@@ -152,11 +160,28 @@ async fn buffer_response(
         // Trailers are dropped. They matter only for gRPC, which is never journaled.
         content.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
         if content.len() > max_bytes {
-            let stored = StoredResponse::new(fingerprint, &head, None);
+            let stored = StoredResponse::new(request, &head, None);
             upstream_body.put_back(content.freeze());
             return Some((head.map(|()| ResponseBody::Streamed(upstream_body)), stored));
         }
     }
-    let stored = StoredResponse::new(fingerprint, &head, Some(content.freeze()));
-    Some((stored.response(), stored))
+    let content = content.freeze();
+    let stored = StoredResponse::new(request, &head, Some(content.clone()));
+    Some((head.map(|()| ResponseBody::buffered(content)), stored))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_final_responses_are_journaled() {
+        let is_transient = |code| is_transient(StatusCode::from_u16(code).unwrap());
+        assert!(
+            [401, 403, 408, 425, 429, 500, 502, 503, 504]
+                .into_iter()
+                .all(is_transient)
+        );
+        assert!(![200, 201, 303, 400, 402, 404, 409].into_iter().any(is_transient));
+    }
 }

@@ -6,9 +6,9 @@
 //! the response to a retry, and any load balancer finishes the requests of one that died.
 //!
 //! ```text
-//! open/KEY    the request                      until it has a response
-//! claim/KEY   the load balancer processing it  under a lease that expires if that load balancer dies
-//! done/KEY    the response                     for the service's retention period
+//! open/NAME   the request                      until it has a response
+//! claim/NAME  the load balancer processing it  under a lease that expires if that load balancer dies
+//! done/NAME   the response                     for the service's retention period
 //! ```
 //!
 //! These are ordinary etcd keys in a dedicated namespace ([`Journal::namespace`]), whose quota bounds their
@@ -18,13 +18,15 @@
 //!
 //! - A request is not forwarded unless it is stored and claimed. Without a quorum it is rejected.
 //! - Only the holder of the claim can store the response or delete the request.
-//! - A key that is reused for a different method, target or body is rejected.
+//! - A response is replayed only to the caller that sent its request, and only for the same request (`identity`).
 //!
 //! Delivery to instances is at least once. An instance may have executed a request before it died, or before
 //! its load balancer lost the claim. The request then goes to another instance with the same key, which the
 //! service can use to deduplicate.
 
+mod config;
 mod error;
+mod identity;
 mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,14 +34,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse};
-use holdfast_client::{Client, NewNamespace, ServiceName, v1};
-use hyper::header::{HeaderMap, HeaderName};
+use holdfast_client::{Client, NewNamespace, ServiceName};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use types::limits;
 
 use crate::rejection::Rejection;
 
+pub use config::JournalConfig;
 use error::{Error, describe, is_lease_lost};
 pub use message::{StoredRequest, StoredResponse};
 
@@ -53,46 +54,13 @@ const WRITE_ATTEMPTS: u32 = 3;
 /// Revisions that the namespace retains. The journal never reads history.
 const RETAINED_REVISIONS: i64 = 1000;
 
-/// The service's journal settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JournalConfig {
-    header: HeaderName,
-    requests: usize,
-    /// Maximum body size of a request or response.
-    pub bytes: usize,
-    retention: Duration,
-}
-
-impl JournalConfig {
-    /// Converts settings from a controller, which fills in defaults. `None` if the header name is invalid.
-    pub fn from_proto(settings: &v1::Journal) -> Option<JournalConfig> {
-        Some(JournalConfig {
-            header: settings.header.parse().ok()?,
-            requests: settings.requests as usize,
-            bytes: settings.bytes as usize,
-            retention: Duration::from_millis(settings.keep_ms),
-        })
-    }
-
-    /// Returns the request's idempotency key, if it has one.
-    pub fn key(&self, headers: &HeaderMap) -> Option<Result<String, Rejection>> {
-        let text = headers.get(&self.header)?.to_str().unwrap_or_default();
-        let fits = (1..=limits::JOURNAL_KEY_BYTES).contains(&text.len());
-        Some(if fits {
-            Ok(text.to_owned())
-        } else {
-            Err(Rejection::InvalidKey)
-        })
-    }
-}
-
 /// The request journal of one service, as used by one load balancer.
 pub struct Journal {
     client: Client,
     service: ServiceName,
     /// The value of this process's claims.
     owner: String,
-    /// Idempotency keys that this process is working on.
+    /// Names of the requests that this process is working on.
     busy: Mutex<BTreeSet<String>>,
     session: tokio::sync::Mutex<Option<JournalSession>>,
 }
@@ -128,7 +96,7 @@ impl Drop for Claim {
     }
 }
 
-/// The journal's state for an idempotency key.
+/// The journal's state for a request's name.
 enum KeyState {
     Claimed,
     Completed(StoredResponse),
@@ -136,13 +104,17 @@ enum KeyState {
     ClaimedElsewhere,
     /// The key belongs to a different request.
     Mismatch,
+    /// The request has a response that does not say whose it is, because a load balancer of format 15 stored it.
+    CallerUnknown,
+    /// An entry is named by the bare idempotency key, as in format 15.
+    NamedByKey,
 }
 
 fn key(kind: &str, name: &str) -> String {
     format!("{kind}/{name}")
 }
 
-/// Extracts the idempotency key from an `open/` key. The idempotency key may itself start with `open/`.
+/// Extracts a request's name from an `open/` key. In format 15, the name may itself start with `open/`.
 fn open_request_name(key: &str) -> Option<&str> {
     key.strip_prefix("open/")
 }
@@ -185,21 +157,27 @@ impl Journal {
     pub async fn begin(
         self: &Arc<Self>,
         rules: &JournalConfig,
-        name: &str,
+        idempotency_key: &str,
         request: &StoredRequest,
         max_wait: Duration,
     ) -> Result<Registration, Rejection> {
         let deadline = Instant::now() + max_wait;
         let mut backoff = holdfast_client::Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut name = identity::name(idempotency_key, request);
         loop {
-            if let Some(claim) = self.claim(rules, name)? {
-                match self.register(rules, name, request).await {
+            if let Some(claim) = self.claim(rules, &name)? {
+                match self.register(rules, &name, idempotency_key, request).await {
                     Ok(KeyState::Claimed) => return Ok(Registration::Claimed(claim)),
                     Ok(KeyState::Completed(stored)) if stored.body_omitted => {
                         return Err(Rejection::ResponseNotStored);
                     }
                     Ok(KeyState::Completed(stored)) => return Ok(Registration::Completed(stored)),
                     Ok(KeyState::Mismatch) => return Err(Rejection::KeyReused),
+                    Ok(KeyState::CallerUnknown) => return Err(Rejection::CallerUnknown),
+                    Ok(KeyState::NamedByKey) => {
+                        name = idempotency_key.to_owned();
+                        continue;
+                    }
                     Ok(KeyState::ClaimedElsewhere) => {}
                     Err(error) => {
                         tracing::warn!(
@@ -217,7 +195,7 @@ impl Journal {
         }
     }
 
-    /// Reserves a key within this process. Returns `None` if a concurrent request holds it.
+    /// Reserves a name within this process. Returns `None` if a concurrent request holds it.
     fn claim(self: &Arc<Self>, rules: &JournalConfig, name: &str) -> Result<Option<Claim>, Rejection> {
         let mut busy = self.busy();
         if busy.len() >= rules.requests && !busy.contains(name) {
@@ -235,11 +213,12 @@ impl Journal {
         &self,
         rules: &JournalConfig,
         name: &str,
+        idempotency_key: &str,
         request: &StoredRequest,
     ) -> Result<KeyState, Error> {
         let mut last = None;
         for _ in 0..WRITE_ATTEMPTS {
-            match self.try_register(rules, name, request).await {
+            match self.try_register(rules, name, idempotency_key, request).await {
                 Ok(found) => return Ok(found),
                 Err(error) => last = Some(self.check_lease_error(error).await),
             }
@@ -251,6 +230,7 @@ impl Journal {
         &self,
         rules: &JournalConfig,
         name: &str,
+        idempotency_key: &str,
         request: &StoredRequest,
     ) -> Result<KeyState, Error> {
         let mut session = self.session(rules).await?;
@@ -264,8 +244,14 @@ impl Journal {
             TxnOp::put(claim.clone(), self.owner.clone(), with_lease(session.claim_lease)),
         ];
         let read = [&open, &claim, &done].map(|key| TxnOp::get(key.clone(), None));
+        let taken = [
+            open,
+            done,
+            key("open", idempotency_key),
+            key("done", idempotency_key),
+        ];
         let txn = Txn::new()
-            .when([is_absent(open), is_absent(done)])
+            .when(taken.map(is_absent))
             .and_then(write)
             .or_else(read);
         let response = session.kv.txn(txn).await?;
@@ -278,16 +264,18 @@ impl Journal {
         let done = found.next().flatten();
         if let Some(done) = done {
             let stored = StoredResponse::decode(done.value())?;
-            let same = stored.fingerprint == request.fingerprint();
-            return Ok(if same {
+            return Ok(if stored.digest == identity::digest(request) {
                 KeyState::Completed(stored)
+            } else if stored.digest.is_empty() && stored.fingerprint == request.fingerprint() {
+                KeyState::CallerUnknown
             } else {
                 KeyState::Mismatch
             });
         }
-        if let Some(open) = open
-            && StoredRequest::decode(open.value())?.fingerprint() != request.fingerprint()
-        {
+        let Some(open) = open else {
+            return Ok(KeyState::NamedByKey);
+        };
+        if identity::digest(&StoredRequest::decode(open.value())?) != identity::digest(request) {
             return Ok(KeyState::Mismatch);
         }
         let revision = match claim {

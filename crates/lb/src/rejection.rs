@@ -47,6 +47,8 @@ pub enum Rejection {
     KeyReused,
     /// The request completed, but its response was too large to store.
     ResponseNotStored,
+    /// The request completed, but its response does not record whose it is.
+    CallerUnknown,
 }
 
 /// The methods named in `Allow`. Others, except `CONNECT`, are forwarded too.
@@ -66,7 +68,7 @@ impl Rejection {
             ConnectUnsupported | BadRequest(_) | UnsupportedCoding => "bad_request",
             LastHopOptions | LastHopTrace => "max_forwards",
             InvalidKey | TooLarge(_) | JournalUnavailable | TooManyUnfinished(_) | InProgress | KeyReused
-            | ResponseNotStored => "journal",
+            | ResponseNotStored | CallerUnknown => "journal",
         }
     }
 
@@ -145,12 +147,17 @@ impl Rejection {
             Rejection::KeyReused => (
                 StatusCode::UNPROCESSABLE_ENTITY,
                 None,
-                "this idempotency key was used for a different request; use a new key",
+                "this idempotency key was used with a different method, target, body or headers; use a new key for a new request",
             ),
             Rejection::ResponseNotStored => (
                 StatusCode::GONE,
                 None,
                 "the request completed, but its response was too large to store (traffic.journal.bytes)",
+            ),
+            Rejection::CallerUnknown => (
+                StatusCode::GONE,
+                None,
+                "the request completed, but an older load balancer stored its response without recording the caller",
             ),
             _ => (
                 StatusCode::SERVICE_UNAVAILABLE,

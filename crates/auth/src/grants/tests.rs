@@ -67,6 +67,23 @@ fn user(name: &str) -> Principal {
 }
 
 #[test]
+fn viewer_cannot_read_a_request_journal() {
+    let changes = bound(Changes::default(), "user:ann", "viewer", "");
+    let policy = Policy::new(1, bound(changes, "user:bob", "operator", "").put).unwrap();
+    let reads = |name, space: &str| {
+        role_access(&policy, &user(name), space)
+            .read
+            .contains(b"open/a", b"")
+    };
+    let journal = types::id::journal_namespace("my.shop", "web");
+    assert!(!reads("ann", &journal));
+    assert!(reads("bob", &journal));
+    for space in ["default", "requests.eu", "requests.9.a.b"] {
+        assert!(reads("ann", space), "{space}");
+    }
+}
+
+#[test]
 fn patterns_confine_a_role() {
     for (name, permission, expected) in [
         ("alice", Permission::on(Apply, Services, "team-a", "db"), true),

@@ -3,11 +3,12 @@
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{HeaderMap, HeaderName, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::identity;
 use crate::body::{RequestBody, ResponseBody};
 
 /// Header that marks a response as replayed from the journal.
@@ -17,23 +18,23 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
     #[prost(string, tag = "1")]
-    name: String,
+    pub(super) name: String,
     #[prost(bytes = "bytes", tag = "2")]
-    value: Bytes,
+    pub(super) value: Bytes,
 }
 
 /// A request, already rewritten for the instance.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StoredRequest {
     #[prost(string, tag = "1")]
-    method: String,
+    pub(super) method: String,
     /// Path and query.
     #[prost(string, tag = "2")]
-    target: String,
+    pub(super) target: String,
     #[prost(message, repeated, tag = "3")]
-    headers: Vec<Header>,
+    pub(super) headers: Vec<Header>,
     #[prost(bytes = "bytes", tag = "4")]
-    content: Bytes,
+    pub(super) content: Bytes,
 }
 
 /// An instance's response.
@@ -51,6 +52,9 @@ pub struct StoredResponse {
     /// Whether the body was too large to store. Only the original client received it.
     #[prost(bool, tag = "5")]
     pub body_omitted: bool,
+    /// The [`identity::digest`] of its request. Empty in format 15.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub digest: Bytes,
 }
 
 fn to_stored_headers(headers: &HeaderMap) -> Vec<Header> {
@@ -87,8 +91,7 @@ impl StoredRequest {
         }
     }
 
-    /// Hashes the method, target and body, to detect a key reused for a different request. Headers are
-    /// excluded because they may differ between retries.
+    /// Hashes the method, target and body. It is all that a response of format 15 records of its request.
     pub fn fingerprint(&self) -> u64 {
         let mut hasher = Xxh3::new();
         for part in [self.method.as_bytes(), self.target.as_bytes(), &self.content] {
@@ -112,31 +115,27 @@ impl StoredRequest {
 }
 
 impl StoredResponse {
-    /// Captures the response to the request with this fingerprint. `content` is `None` if it is too large to
-    /// store.
-    pub fn new<B>(fingerprint: u64, response: &Response<B>, content: Option<Bytes>) -> StoredResponse {
+    /// Captures the response to a request, without its cookies. `content` is `None` if it is too large to store.
+    pub fn new<B>(request: &StoredRequest, response: &Response<B>, content: Option<Bytes>) -> StoredResponse {
+        let mut headers = to_stored_headers(response.headers());
+        headers.retain(|header| header.name != SET_COOKIE.as_str());
         StoredResponse {
-            fingerprint,
+            fingerprint: request.fingerprint(),
+            digest: identity::digest(request),
             status: response.status().as_u16().into(),
-            headers: to_stored_headers(response.headers()),
+            headers,
             body_omitted: content.is_none(),
             content: content.unwrap_or_default(),
         }
     }
 
-    /// Rebuilds the HTTP response.
-    pub fn response(&self) -> Response<ResponseBody> {
+    /// Rebuilds the HTTP response for a retry, marked as replayed.
+    pub fn replayed(&self) -> Response<ResponseBody> {
         let mut response = Response::new(ResponseBody::buffered(self.content.clone()));
         let status = u16::try_from(self.status).ok();
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         *response.status_mut() = status.unwrap_or(StatusCode::BAD_GATEWAY);
         *response.headers_mut() = headers(&self.headers);
-        response
-    }
-
-    /// Rebuilds the HTTP response for a retry, marked as replayed.
-    pub fn replayed(&self) -> Response<ResponseBody> {
-        let mut response = self.response();
         let yes = HeaderValue::from_static("true");
         response.headers_mut().insert(REPLAYED, yes);
         response
@@ -164,17 +163,18 @@ mod tests {
         let (head, _) = request.into_parts();
         assert_eq!(StoredRequest::new(&head, Bytes::from("5 coins")), before);
 
-        let response = Response::builder().status(201).header("x-paid", "5");
+        let response = Response::builder()
+            .status(201)
+            .header("x-paid", "5")
+            .header(SET_COOKIE, "session=1");
         let response = response.body(()).expect("well formed");
-        let stored = StoredResponse::new(7, &response, Some(Bytes::from("thanks")));
+        let stored = StoredResponse::new(&before, &response, Some(Bytes::from("thanks")));
         let replayed = stored.replayed();
         assert_eq!(
             (replayed.status(), &replayed.headers()["x-paid"]),
             (response.status(), &response.headers()["x-paid"])
         );
-        assert!(
-            replayed.headers().contains_key(REPLAYED) && !stored.response().headers().contains_key(REPLAYED)
-        );
+        assert!(replayed.headers().contains_key(REPLAYED) && !replayed.headers().contains_key(SET_COOKIE));
     }
 
     #[test]
@@ -190,6 +190,7 @@ mod tests {
             stored_request("POST", "/pay", "6"),
         ] {
             assert_ne!(one.fingerprint(), other.fingerprint(), "{other:?}");
+            assert_ne!(identity::digest(&one), identity::digest(&other), "{other:?}");
         }
     }
 }

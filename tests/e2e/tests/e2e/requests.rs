@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::daemon::Daemon;
 use e2e::{Cluster, http, until};
+use etcd_client::GetOptions;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,6 +72,12 @@ impl Fixture {
         })
     }
 
+    /// Posts to `/` with an idempotency key and further header lines, and returns the status and the body.
+    fn post(&self, key: &str, headers: &str) -> Result<(u16, String)> {
+        let headers = format!("Idempotency-Key: {key}\r\nContent-Length: 0\r\n{headers}");
+        http::request(&self.balancers[0].1, "POST /", &headers, TIMEOUT)
+    }
+
     /// Waits until the instance has started `begun` slow requests, and returns its process id.
     async fn wait_started(&self, begun: &str) -> Result<String> {
         until("the instance has started the request", TIMEOUT, || async {
@@ -120,6 +127,54 @@ async fn retry_gets_the_recorded_response() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn response_is_replayed_only_to_its_caller() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    for (header, status_of_others) in [("Authorization", 200), ("Cookie", 200), ("X-Pass", 422)] {
+        let ann = format!("{header}: u=ann\r\n");
+        let own = fixture.post(header, &ann)?;
+        assert_eq!(own.0, 200);
+        for other in [format!("{header}: u=bob\r\n"), String::new()] {
+            let (status, body) = fixture.post(header, &other)?;
+            assert_eq!(status, status_of_others, "{header}: {body}");
+            assert_ne!(body, own.1, "{header}");
+        }
+        assert_eq!(fixture.post(header, &format!("{ann}X-Request-Id: 2\r\n"))?, own);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_of_format_15_finishes_and_does_not_run_again() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    assert_eq!(fixture.post("creates-the-namespace", "")?.0, 200);
+    let options = holdfast_client::Options::default();
+    let mut kv =
+        holdfast_client::connect_kv(fixture.cluster.endpoints(), "requests.7.default.hello", options).await?;
+    // `POST /` with the headers `host`, `idempotency-key` and `cookie`.
+    let request = b"\x0a\x04POST\x12\x01/\x1a\x11\x0a\x04host\x12\x09127.0.0.1\
+        \x1a\x16\x0a\x0fidempotency-key\x12\x03old\x1a\x0d\x0a\x06cookie\x12\x03ann";
+    kv.put("open/old", request.to_vec(), None).await?;
+    let mut done = until("the request is complete", TIMEOUT, || async {
+        let found = kv.clone().get("done/old", None).await?;
+        Ok(found.kvs().first().map(|done| done.value().to_vec()))
+    })
+    .await?;
+    let (status, body) = fixture.post("old", "Cookie: ann\r\n")?;
+    assert_eq!(status, 200, "{body}");
+    assert!(
+        String::from_utf8_lossy(&done).contains(&body),
+        "the retry was executed"
+    );
+    assert_eq!(fixture.post("old", "Cookie: bob\r\n")?.0, 422);
+
+    // A response of format 15 lacks the last field, a digest of 32 bytes.
+    done.truncate(done.len() - 34);
+    kv.put("done/old", done, None).await?;
+    assert_eq!(fixture.post("old", "Cookie: bob\r\n")?.0, 410);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn request_completes_after_its_instance_dies() -> Result<()> {
     let fixture = Fixture::start().await?;
     let request = fixture.spawn_request(0, "one", 3000);
@@ -145,7 +200,10 @@ async fn request_completes_after_its_load_balancer_dies() -> Result<()> {
     let options = holdfast_client::Options::default();
     let kv = holdfast_client::connect_kv(endpoints, "requests.7.default.hello", options).await?;
     until("the request is complete", TIMEOUT, || async {
-        let found = kv.clone().get("done/one", None).await?;
+        let found = kv
+            .clone()
+            .get("done/", Some(GetOptions::new().with_prefix()))
+            .await?;
         Ok(found.kvs().first().map(drop))
     })
     .await?;
@@ -174,7 +232,7 @@ async fn full_journal_does_not_leave_a_completed_request_open() -> Result<()> {
     let endpoints = fixture.cluster.endpoints();
     let options = holdfast_client::Options::default();
     let mut kv = holdfast_client::connect_kv(endpoints, "requests.7.default.hello", options).await?;
-    let open = kv.get("open/slow", None).await?;
+    let open = kv.get("open/", Some(GetOptions::new().with_prefix())).await?;
     ensure!(
         open.kvs().is_empty(),
         "the request is still open and would run again"
