@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use env::{Connection, Env, NetListener};
 use hyper::body::Incoming;
-use hyper::header::HeaderValue;
 use hyper::service::service_fn;
 use hyper::{Request, Response, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -20,7 +19,7 @@ use types::limits;
 
 use crate::body::ResponseBody;
 use crate::client_socket::ClientSocket;
-use crate::head::Peer;
+use crate::forwarding::{Peer, TrustedProxy};
 use crate::load::InFlightGuard;
 use crate::monitor::Metrics;
 use crate::open_files::{self, WarningLimiter};
@@ -52,10 +51,11 @@ pub struct Acceptor {
     permits: Arc<Semaphore>,
     builder: Builder<TokioExecutor>,
     limit_warnings: WarningLimiter,
+    trusted_proxies: Vec<TrustedProxy>,
 }
 
 impl Acceptor {
-    pub fn new(env: Env) -> Arc<Acceptor> {
+    pub fn new(env: Env, trusted_proxies: Vec<TrustedProxy>) -> Arc<Acceptor> {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http1()
@@ -78,7 +78,13 @@ impl Acceptor {
             permits: Arc::new(Semaphore::new(limit)),
             builder,
             limit_warnings: WarningLimiter::default(),
+            trusted_proxies,
         })
+    }
+
+    /// Describes the client at the address `remote`.
+    pub fn peer(&self, remote: &str, is_tls: bool) -> Peer {
+        Peer::new(remote, is_tls, &self.trusted_proxies)
     }
 
     /// Unlike `Net::listen`, this enables TCP keepalive on the accepted connections.
@@ -174,28 +180,5 @@ async fn first_request_timeout(has_request: Arc<AtomicBool>) {
     sleep(CLIENT_IDLE_TIMEOUT).await;
     if has_request.load(Relaxed) {
         std::future::pending().await
-    }
-}
-
-/// Returns a client's address without the port.
-pub fn peer(remote: &str) -> HeaderValue {
-    let host = remote.rsplit_once(':').map_or(remote, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    HeaderValue::from_str(host).unwrap_or(HeaderValue::from_static("unknown"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peer_address_omits_the_port() {
-        for (remote, expected) in [
-            ("10.0.0.1:80", "10.0.0.1"),
-            ("[::1]:80", "::1"),
-            ("a\n:1", "unknown"),
-        ] {
-            assert_eq!(peer(remote), expected);
-        }
     }
 }

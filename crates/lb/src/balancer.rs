@@ -45,7 +45,7 @@ impl Process {
         Ok(Process {
             client: config.client(&env, first, Spread::Sticky)?,
             watch_client: config.client(&env, first, Spread::RoundRobin)?,
-            acceptor: Acceptor::new(env.clone()),
+            acceptor: Acceptor::new(env.clone(), config.trusted_proxies.clone()),
             env,
         })
     }

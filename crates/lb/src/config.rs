@@ -9,6 +9,7 @@ use env::{Connector, Env};
 use holdfast_client::{Client, Credentials, Dialer, Options, ServiceName, Spread, Transport};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::forwarding::TrustedProxy;
 use crate::tls::TlsConfig;
 
 /// Configuration of one load balancer.
@@ -28,6 +29,8 @@ pub struct Config {
     pub dns: Option<String>,
     /// TLS on the listeners. `None` serves plaintext.
     pub tls: Option<TlsConfig>,
+    /// The proxies whose forwarding headers reach the instances. Those of any other client are replaced.
+    pub trusted_proxies: Vec<TrustedProxy>,
     /// Controller addresses, as `host:port`. One is enough; more provide failover.
     pub controllers: Vec<String>,
     /// A file with further controllers. See [`Client::following`].
@@ -144,6 +147,7 @@ mod tests {
             listen: None,
             dns: None,
             tls: None,
+            trusted_proxies: Vec::new(),
             controllers: vec!["127.0.0.1:2379".to_owned()],
             controllers_file: None,
             credentials: Credentials::default(),

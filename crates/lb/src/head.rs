@@ -6,10 +6,8 @@ use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Response, StatusCode, Uri, Version};
 
+use crate::forwarding::Peer;
 use crate::rejection::Rejection;
-
-static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1). `expect` is included because the load balancer handles it:
 /// the client gets `100 Continue` as soon as there is a connection to an instance.
@@ -23,15 +21,6 @@ static HOP_BY_HOP: [HeaderName; 8] = [
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
 ];
-
-/// The client of a connection.
-#[derive(Clone)]
-pub struct Peer {
-    /// Its address, without the port.
-    pub address: HeaderValue,
-    /// Whether the load balancer terminates TLS on the connection.
-    pub is_tls: bool,
-}
 
 /// Rejects a request that must not be forwarded. hyper has checked its syntax and framing.
 pub fn check_request(head: &Parts) -> Result<(), Rejection> {
@@ -145,24 +134,7 @@ pub fn to_instance(head: &mut Parts, peer: &Peer, upgrade: Option<HeaderValue>) 
         _ => "1.1 holdfast",
     };
     head.headers.append(header::VIA, HeaderValue::from_static(via));
-    let peers = if head.headers.contains_key(&FORWARDED_FOR) {
-        tokens(&head.headers, FORWARDED_FOR.clone())
-            .chain(peer.address.to_str())
-            .collect::<Vec<_>>()
-            .join(", ")
-            .parse()
-    } else {
-        Ok(peer.address.clone())
-    };
-    if let Ok(peers) = peers {
-        head.headers.insert(&FORWARDED_FOR, peers);
-    }
-    // Over plaintext, the client may be a proxy that has terminated TLS.
-    if peer.is_tls || !head.headers.contains_key(&FORWARDED_PROTO) {
-        let scheme = if peer.is_tls { "https" } else { "http" };
-        head.headers
-            .insert(&FORWARDED_PROTO, HeaderValue::from_static(scheme));
-    }
+    peer.set_forwarding_headers(&mut head.headers);
     if is_grpc(head) {
         if peer.is_tls {
             use_plaintext_scheme(&mut head.uri);
@@ -259,7 +231,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Returns the elements of a comma-separated header, which may span several header lines.
-fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+pub fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter();
     lines
         .filter_map(|line| line.to_str().ok())
@@ -283,15 +255,14 @@ mod tests {
     /// Returns the version, target and sorted headers that an instance would receive.
     fn forwarded(mut head: Parts) -> (Version, String, Vec<String>) {
         let upgrade = upgrade(&head.headers);
-        let peer = Peer {
-            address: HeaderValue::from_static("10.0.0.9"),
-            is_tls: false,
-        };
+        let peer = Peer::new("10.0.0.9:1", false, &[]);
         to_instance(&mut head, &peer, upgrade);
         let text =
             |(name, value): (&HeaderName, &HeaderValue)| format!("{name}: {}", value.to_str().expect("text"));
         let mut lines: Vec<String> = head.headers.iter().map(text).collect();
-        lines.retain(|line| line != "x-forwarded-proto: http" && !line.starts_with("via: "));
+        lines.retain(|line| {
+            line != "x-forwarded-proto: http" && line != "x-real-ip: 10.0.0.9" && !line.starts_with("via: ")
+        });
         lines.sort();
         (head.version, head.uri.to_string(), lines)
     }
@@ -311,7 +282,7 @@ mod tests {
             ("content-length", "5"),
             ("transfer-encoding", "chunked"),
         ];
-        let passed = ["host: a", "x-forwarded-for: 10.0.0.1, 10.0.0.9"];
+        let passed = ["host: a", "x-forwarded-for: 10.0.0.9"];
         let (version, uri, lines) = forwarded(head(Version::HTTP_10, "/a?b", &sent));
         assert_eq!((version, uri.as_str()), (Version::HTTP_11, "/a?b"));
         assert_eq!(lines, passed);

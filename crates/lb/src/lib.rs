@@ -28,6 +28,7 @@ mod client_socket;
 mod config;
 mod connections;
 mod dns;
+mod forwarding;
 mod groups;
 mod head;
 mod health;
@@ -53,6 +54,7 @@ use env::Env;
 
 pub use all::{AllConfig, run_all};
 pub use config::{Config, Error};
+pub use forwarding::TrustedProxy;
 pub use monitor::Monitor;
 pub use tls::TlsConfig;
 

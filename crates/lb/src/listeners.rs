@@ -12,12 +12,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::acceptor::{Acceptor, Slot, peer};
+use crate::acceptor::{Acceptor, Slot};
 use crate::cache::EndpointCache;
 use crate::client_socket::ClientSocket;
 use crate::config::{Config, Error};
 use crate::dns::{self, Zone};
-use crate::head::Peer;
 use crate::proxy::Proxy;
 use crate::tcp::{Route, TcpProxy};
 use crate::tls::HTTP_PROTOCOLS;
@@ -216,14 +215,12 @@ impl Listeners {
                     let shared = proxy.clone();
                     let acceptor = acceptor.clone();
                     proxy.tasks.spawn(async move {
-                        let address = peer(connection.remote());
+                        let peer = acceptor.peer(connection.remote(), is_tls);
                         if let Some(connection) = handshake(&shared, is_tls, connection, HTTP_PROTOCOLS).await
                         {
                             let socket = ClientSocket::new(connection, slot);
                             let route = |_: &_| Ok(shared.clone());
-                            acceptor
-                                .serve(socket, Peer { address, is_tls }, &shared.stop, route)
-                                .await;
+                            acceptor.serve(socket, peer, &shared.stop, route).await;
                         }
                     });
                 })
@@ -313,7 +310,7 @@ mod tests {
                 proxy.clone(),
                 cache.clone(),
                 String::new(),
-                Acceptor::new(virtual_env()),
+                Acceptor::new(virtual_env(), Vec::new()),
             );
             listeners
                 .open(&(ANY.to_owned(), Protocol::Http))

@@ -38,8 +38,9 @@ use crate::balance::{self, Algorithm};
 use crate::body::{RequestBody, ResponseBody, UpstreamBody};
 use crate::budget::RetryBudget;
 use crate::connections::{ConnectionHandle, IDLE_TIMEOUT, SendError};
+use crate::forwarding::Peer;
 use crate::groups::Groups;
-use crate::head::{self, Peer};
+use crate::head;
 use crate::health::FailureKind;
 use crate::hold::HeldRequest;
 use crate::instance::Instance;
@@ -171,6 +172,7 @@ impl Proxy {
         let grpc = head::is_grpc(&head);
         let table = self.known_table().await?;
         let (algorithm, cookie) = self.algorithm(&table, &head);
+        let is_https = peer.is_https(&head.headers);
         head::to_instance(&mut head, peer, protocol);
         let rules = table.journal.as_ref().filter(|_| !grpc && client.is_none());
         if let Some((rules, key)) = rules.and_then(|rules| Some((rules, rules.key(&head.headers)?))) {
@@ -204,7 +206,7 @@ impl Proxy {
             .flatten();
         head::to_client(&mut upstream.response, protocol);
         if let Some(cookie) = cookie {
-            cookie.add_to(upstream.response.headers_mut(), peer.is_tls);
+            cookie.add_to(upstream.response.headers_mut(), is_https);
         }
         if let (true, Some(client)) = (upgraded, client) {
             let instance = hyper::upgrade::on(&mut upstream.response);

@@ -33,7 +33,7 @@ class AllServicesTest(ServiceTest):
         cls.network.add_machine("a").start_agent()
         cls.monitor = free_address()
         flags = ["--all", "--dns=127.0.0.1:53", f"--listen-http={cls.monitor}", "--data-dir=lb"]
-        cls.lb = cls.network.spawn("lb", "lb", *flags)
+        cls.lb = cls.network.spawn("lb", "lb", *flags, "--trusted-proxies=127.0.0.9")
         cls.network.output("namespace", "host-names", "default", "--allow", "*.example.test")
 
     def get(self, url: str, *flags: str) -> str:
@@ -63,6 +63,11 @@ class AllServicesTest(ServiceTest):
             self.await_page(f"https://{name}.example.test/", f"{name}\n200")
             self.assertEqual(self.get(f"https://{name}.example.test/", "--http1.1"), f"{name}\n200")
         self.assertEqual(self.get("http://one.example.test/a?b=c"), "308 https://one.example.test/a?b=c")
+        terminated = ["--header", "X-Forwarded-Proto: https"]
+        self.assertEqual(self.get("http://one.example.test/", *terminated), "308 https://one.example.test/")
+        self.assertEqual(
+            self.get("http://one.example.test/", *terminated, "--interface", "127.0.0.9"), "one\n200"
+        )
         self.assertEqual(self.get("http://one.example.test/.well-known/acme-challenge/t"), "one\n200")
         self.assertRegex(self.get("http://other.example.test/"), "404$")
         self.assertEqual(self.get("https://plain.example.test/", "--insecure"), "000")

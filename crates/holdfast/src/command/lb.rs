@@ -68,6 +68,14 @@ pub struct Args {
     /// Terminate TLS on the TCP listeners too
     #[arg(long, requires = "tls_cert")]
     pub tls_tcp: bool,
+    /// Addresses or networks of proxies in front of this one, whose forwarding headers are kept [default: none]
+    #[arg(
+        long,
+        env = "HOLDFAST_LB_TRUSTED_PROXIES",
+        value_name = "CIDR,...",
+        value_delimiter = ','
+    )]
+    pub trusted_proxies: Vec<lb::TrustedProxy>,
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "HOLDFAST_LB_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
@@ -118,6 +126,7 @@ pub async fn run(args: Args, global: Global) -> Result {
             client_ca: args.tls_client_ca,
             tcp: args.tls_tcp,
         }),
+        trusted_proxies: args.trusted_proxies,
         credentials: connection.credentials(),
         controllers: connection.endpoints,
         controllers_file: args.following.controllers_file,

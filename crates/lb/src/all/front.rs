@@ -14,13 +14,13 @@ use hyper::{Request, Response, StatusCode};
 use tokio::task::JoinHandle;
 
 use super::{AllConfig, Directory, Shared};
-use crate::acceptor::{Acceptor, Routed, Slot, peer};
+use crate::acceptor::{Acceptor, Routed, Slot};
 use crate::balancer::Process;
 use crate::body::ResponseBody;
 use crate::client_socket::ClientSocket;
 use crate::config::Error;
 use crate::dns;
-use crate::head::Peer;
+use crate::forwarding::Peer;
 use crate::listeners::AddressRules;
 use crate::tls::HTTP_PROTOCOLS;
 
@@ -200,17 +200,14 @@ impl Server {
             };
             connection = decrypted;
         }
-        let peer = Peer {
-            address: peer(&client),
-            is_tls,
-        };
+        let peer = self.acceptor.peer(&client, is_tls);
         let socket = ClientSocket::new(connection, slot);
         self.acceptor
-            .serve(socket, peer, stop, |request| self.route(request, is_tls))
+            .serve(socket, peer.clone(), stop, |request| self.route(request, &peer))
             .await;
     }
 
-    fn route(&self, request: &Request<Incoming>, is_tls: bool) -> Routed {
+    fn route(&self, request: &Request<Incoming>, peer: &Peer) -> Routed {
         let name = host_name(request).unwrap_or_default();
         let directory = self.shared.directory.borrow();
         let Some(site) = directory.by_host_name.get(&name) else {
@@ -220,13 +217,13 @@ impl Server {
             .uri()
             .path_and_query()
             .map_or("/", |target| target.as_str());
-        match (is_tls, site.route.certificate.is_empty()) {
+        match (peer.is_tls, site.route.certificate.is_empty()) {
             // The connection was made for another name.
             (true, true) => Err(self.respond(
                 StatusCode::MISDIRECTED_REQUEST,
                 "this host name has no certificate\n",
             )),
-            (false, false) if !target.starts_with(ACME_PREFIX) => {
+            (false, false) if !peer.is_https(request.headers()) && !target.starts_with(ACME_PREFIX) => {
                 let target = if target.starts_with('/') { target } else { "/" };
                 let mut response = self.respond(StatusCode::PERMANENT_REDIRECT, "");
                 if let Ok(location) =

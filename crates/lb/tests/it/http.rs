@@ -45,6 +45,41 @@ async fn requests_and_responses_are_forwarded_intact() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn forwarding_headers_are_kept_only_for_a_trusted_proxy() {
+    let mut world = World::new(1, v1::Traffic::default()).await;
+    let sent = [
+        ("forwarded", "for=192.0.2.1"),
+        ("x-forwarded-for", "192.0.2.1"),
+        ("x_forwarded_for", "192.0.2.1"),
+        ("x-forwarded-host", "192.0.2.1"),
+        ("x-forwarded-proto", "https"),
+        ("x-real-ip", "192.0.2.1"),
+    ];
+    for (proxies, kept, expected) in [
+        ("10.0.0.0/8", 0, ["127.0.0.1", "http", "127.0.0.1"]),
+        ("127.0.0.0/8", 5, ["192.0.2.1, 127.0.0.1", "https", "192.0.2.1"]),
+    ] {
+        let mut config = world.config(Some(world.address.clone()));
+        config.trusted_proxies = vec![proxies.parse().expect("a network")];
+        world.start_with(config).await;
+        for http2 in [false, true] {
+            let mut request = request(Method::GET, world.uri("/head"), "");
+            for (name, value) in sent {
+                request.headers_mut().insert(name, value.parse().expect("text"));
+            }
+            let head = text(client(http2).request(request).await.expect("a response")).await;
+            assert_eq!(head.matches("192.0.2.1").count(), kept, "{head}");
+            for (name, value) in ["x-forwarded-for", "x-forwarded-proto", "x-real-ip"]
+                .iter()
+                .zip(expected)
+            {
+                assert!(head.contains(&format!("{name:?}: {value:?}")), "{head}");
+            }
+        }
+    }
+}
+
 /// Each word is echoed before the next is sent.
 #[tokio::test(start_paused = true)]
 async fn bodies_stream_in_both_directions() {

@@ -223,6 +223,7 @@ impl World {
             listen,
             dns: None,
             tls: None,
+            trusted_proxies: Vec::new(),
             controllers: controllers.collect(),
             controllers_file: None,
             credentials: holdfast_client::Credentials::default(),
