@@ -30,8 +30,14 @@ const ADVICE: [(&str, &str); 12] = [
     ),
     ("workdir", "copy it to the hosts, and set `directory`"),
     ("file_mounts", "copy or mount the files on the hosts"),
-    ("envs", "it has no value; set it in [environment]"),
-    ("secrets", "set it in [environment]"),
+    (
+        "envs",
+        "it has no value; store a credential with `holdfast secret set` and name it in [secrets], or set a plain value in [environment]",
+    ),
+    (
+        "secrets",
+        "store each with `holdfast secret set`, and name it in [secrets]",
+    ),
     (
         "resources.ports",
         "only a single port is converted; list the ports in [ports]",

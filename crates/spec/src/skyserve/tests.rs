@@ -18,6 +18,20 @@ fn check(skyserve: &str, expected: &str, omitted: &[&str]) {
 }
 
 #[test]
+fn secrets_are_left_to_the_secret_store() {
+    let conversion = convert_text("{run: serve, secrets: {TOKEN: hunter2}}", None, "a").expect("converted");
+    let file = conversion.file;
+    assert!(
+        file.contains("`holdfast secret set`") && file.contains("[secrets]"),
+        "{file}"
+    );
+    assert!(
+        !file.contains("[environment]") && !file.contains("hunter2"),
+        "{file}"
+    );
+}
+
+#[test]
 fn converts_a_fixed_service() {
     check(
         "{service: {readiness_probe: /ping, replicas: 4}, resources: {ports: 8080}, run: ./serve}",
