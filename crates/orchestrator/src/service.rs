@@ -269,9 +269,7 @@ impl Services for Service {
     async fn rollback(&self, request: Request<v1::RollbackServiceRequest>) -> RpcResult<v1::ServiceResponse> {
         let service = self.for_request(&request);
         let request = request.into_inner();
-        self.check_rollback(&request).await?;
-        let version = request.version;
-        let change = Change::Rollback(commands::Rollback { version });
+        let change = self.rollback_change(&request).await?;
         service
             .change_in(&request.namespace, &request.name, change, request.session)
             .await

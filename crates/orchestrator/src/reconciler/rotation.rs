@@ -1,7 +1,8 @@
 //! Rolls out new versions of secrets, as new versions of the services that refer to them.
 //!
 //! The service's history is the only state. A secret's version that any retained version of the service has is not
-//! rolled out again, so a rotation that was rolled back stays rolled back.
+//! rolled out again, so a rotation that was rolled back stays rolled back. The exception is one that was only tried together with
+//! another template. The update may have been at fault, so the rotation is repeated by itself once the service is stable.
 //!
 //! A database that a recipe runs goes first. Its clients would fail to log in with a password that it does not accept yet, and be
 //! rolled back to one that it is about to refuse.
@@ -59,9 +60,8 @@ pub(super) fn plan(
         let Some(current) = versions.last().filter(|current| current.version > secret.version) else {
             continue;
         };
-        let mut history = records.versions.iter().flat_map(|version| version.spec.secrets());
-        let was_tried = history.any(|old| old.name == secret.name && old.version == current.version);
-        let is_wanted = !was_tried && accepted.allows(&secret.name, current.version);
+        let is_wanted = !was_tried(records, desired, &secret.name, current.version)
+            && accepted.allows(&secret.name, current.version);
         if is_wanted || versions.iter().all(|retained| retained.version != secret.version) {
             due.push((&secret.name, current.version));
             descriptions.insert(format!("version {} of secret {}", current.version, secret.name));
@@ -94,6 +94,24 @@ pub(super) fn plan(
         principal: principal.to_owned(),
         rotation,
     })
+}
+
+/// Whether a version of a secret has had its rollout.
+fn was_tried(records: &ServiceRecords, desired: &Spec, name: &str, version: u64) -> bool {
+    let unpinned = |spec: &Spec| {
+        let mut spec = spec.clone();
+        spec.secrets_mut().for_each(|secret| secret.version = 0);
+        spec
+    };
+    let status = &records.service.status;
+    let is_stable = status.last_good == records.service.version && status.rollout.is_none();
+    let history = records.versions.iter().map(|version| &version.spec);
+    history
+        .filter(|spec| {
+            spec.secrets()
+                .any(|old| old.name == name && old.version == version)
+        })
+        .any(|spec| !is_stable || unpinned(spec).has_template_of(&unpinned(desired)))
 }
 
 /// The secrets of a namespace's running databases, each with the version that all of them have finished rolling out.

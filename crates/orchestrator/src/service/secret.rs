@@ -13,8 +13,9 @@ use machine::outcome::RefusalKind;
 use node::rpc::RpcResult;
 use node::{KeySpace, ServerError, request};
 use proto::v1;
+use service_machine::command::{Apply, Rollback};
 use service_machine::secret::SecretRef;
-use service_machine::{Family, Instance, ServiceRecords, Spec, Version};
+use service_machine::{Change, Family, Instance, ServiceRecords, Spec, Version};
 use tonic::{Request, Response, Status};
 
 use super::{Service, namespace_or_default, refused, view};
@@ -98,33 +99,57 @@ impl Service {
         Ok(())
     }
 
-    /// Rejects a rollback to a version whose instances could not start, because one of its secrets was deleted.
-    pub(super) async fn check_rollback(
+    /// Returns the command for a rollback. A version that has a retired value of a secret is applied anew, with the value that
+    /// replaced it. Rejects a version whose instances could not start, because one of its secrets was deleted.
+    pub(super) async fn rollback_change(
         &self,
         request: &v1::RollbackServiceRequest,
-    ) -> Result<(), ServerError> {
-        // The rollback itself reports a missing service or version.
+    ) -> Result<Change, ServerError> {
+        let version = request.version;
+        let rollback = Change::Rollback(Rollback { version });
+        // The rollback itself reports a missing service or version. Its default target has the last good version's secrets.
         let space = match self.space(&request.namespace, &request.name).await {
-            Ok(space) if request.version != 0 => space,
-            _ => return Ok(()),
+            Ok(space) if version != 0 => space,
+            _ => return Ok(rollback),
         };
-        let spec = view::read_spec(&self.core, &space, request.version).await?;
-        let spec: Spec = spec.as_ref().map(transcode).unwrap_or_default();
-        if spec.secrets().next().is_none() {
-            return Ok(());
+        let target = view::read_spec(&self.core, &space, version).await?;
+        let target: Spec = target.as_ref().map(transcode).unwrap_or_default();
+        if target.secrets().next().is_none() {
+            return Ok(rollback);
         }
         let id = self.namespace_id(&request.namespace).await?;
         let policy = self.store.sync().await?;
-        let missing = spec
-            .secrets()
-            .find(|secret| SecretId(id, &secret.name).versions(&policy).is_empty());
-        missing.map_or(Ok(()), |secret| {
-            let text = format!(
-                "version {} needs secret {}, which was deleted",
-                request.version, secret.name
-            );
-            Err(refused(RefusalKind::Stale, text))
-        })
+        let records = view::read_records(&self.core, &space).await?;
+        let Some(stored) = records.version(version) else {
+            return Ok(rollback);
+        };
+        let mut spec = stored.spec.clone();
+        for secret in spec.secrets_mut() {
+            let Some(current) = SecretId(id, &secret.name).versions(&policy).last() else {
+                let text = format!(
+                    "version {version} needs secret {}, which was deleted",
+                    secret.name
+                );
+                return Err(refused(RefusalKind::Stale, text));
+            };
+            let mut proven = records.stable_spec().into_iter().flat_map(Spec::secrets);
+            let proven = proven.find(|proven| proven.name == secret.name);
+            secret.version = secret
+                .version
+                .max(proven.map_or(current.version, |proven| proven.version));
+        }
+        // Only a rollback is refused for leading to before an upgrade of the data.
+        let precedes_upgrade = records.groups.values().any(|group| version < group.upgraded_by);
+        if spec == stored.spec || version == records.service.version || precedes_upgrade {
+            return Ok(rollback);
+        }
+        Ok(Change::Apply(Box::new(Apply {
+            spec,
+            version: records.service.version,
+            create_only: false,
+            principal: recorded_principal(),
+            rotation: String::new(),
+        })))
     }
 
     /// The versions of a secret that any retained version of a service refers to.

@@ -183,6 +183,46 @@ async fn await_erased(host: &Path) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rollback_keeps_a_rotated_secret() -> Result<()> {
+    let cluster = secure::start(1, &[]).await?;
+    let cli = cluster.admin().cli(&cluster, 0)?;
+    let admin = cluster.admin().client(&cluster)?;
+    let _agent = cluster.agent("host-1", "b")?;
+    set(&cli, "key", "key")?;
+    set(&cli, "password", "leaked")?;
+    for version in [1, 2] {
+        cli.write("web.toml", &format!("{WEB}environment.RELEASE = '{version}'"))?;
+        cli.check("service apply web.toml", 0, &[])?;
+        settled(&admin, version, version as usize).await?;
+    }
+    set(&cli, "password", "current")?;
+    settled(&admin, 3, 3).await?;
+    for _ in 0..2 {
+        cli.check_output(
+            "service rollback web --to 1",
+            &["version 4 is version 1 with the secrets"],
+        )?;
+    }
+    settled(&admin, 4, 4).await?;
+    cli.check_output("service describe web", &["secret password version 2"])?;
+    cli.check_output("service get web", &["RELEASE = \"1\""])?;
+
+    // An update that fails takes a new value back with it, which then has a rollout of its own.
+    cli.write("web.toml", &WEB.replace("grep -v BAD", "grep NEVER"))?;
+    cli.check("service apply web.toml", 0, &[])?;
+    set(&cli, "password", "next")?;
+    let has_rotated = || async {
+        cli.check_output("service describe web", &["secret password version 3"])
+            .map(Some)
+    };
+    until("the update has the new value", TIMEOUT, has_rotated).await?;
+    cli.check("service rollback web", 0, &[])?;
+    settled(&admin, 7, 7).await?;
+    cli.check_output("service describe web", &["secret password version 3"])?;
+    cli.check_output("service get web", &["RELEASE = \"1\""])
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn secrets_reach_only_their_instances_and_rotate() -> Result<()> {
     let mut cluster = secure::start(1, &[]).await?;
     let cli = cluster.admin().cli(&cluster, 0)?;

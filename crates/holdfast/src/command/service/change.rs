@@ -163,10 +163,18 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
         revision: response.revision,
         version: version.unwrap_or(0),
     };
-    let text = match wait.end(session, service, goal).await? {
+    let mut text = match wait.end(session, service, goal).await? {
         Some(end) => format!("service {service} {end}"),
         None => format!("service {service} {message}"),
     };
+    if let Action::Rollback(Some(target)) = action
+        && ![0, response.id].contains(&target)
+    {
+        text += &format!(
+            "; version {} is version {target} with the secrets that have been rotated since",
+            response.id
+        );
+    }
     let namespace = service.namespace.as_str();
     let name = service.name.as_str();
     let done = Done {

@@ -55,6 +55,18 @@ fn each_version_of_a_secret_is_rolled_out_once() {
 }
 
 #[test]
+fn rotation_that_was_rolled_back_with_an_update_is_repeated_once() {
+    let mut records = service(&[1, 2, 2], 1);
+    let alone = records.versions.pop().unwrap();
+    records.versions[1].spec.launch.secrets[0].variable = "RENAMED".into();
+    assert_eq!(rotated_to(&records, &[1, 2]), None, "the rollback comes first");
+    records.service.status.last_good = 1;
+    assert_eq!(rotated_to(&records, &[1, 2]), Some(2));
+    records.versions.push(alone);
+    assert_eq!(rotated_to(&records, &[1, 2]), None, "it has failed by itself");
+}
+
+#[test]
 fn a_version_is_accepted_once_the_database_is_stable_with_it() {
     let allows = |pin: u64, last_good: u64, name: &str| {
         let mut records = service(&[pin], 1);
