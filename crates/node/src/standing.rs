@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft::ColdStart;
 use storage::LogStore;
 use types::PartitionId;
+use types::injected_bug::{self, InjectedBug};
 
 use crate::config::Config;
 use crate::core::Core;
@@ -25,10 +26,10 @@ pub(crate) fn cold_start(
     log: &dyn LogStore,
     boots: u64,
 ) -> Result<ColdStart, IdentityError> {
-    if log.has_lost_tail() {
+    if log.has_lost_tail() && !injected_bug::is_enabled(InjectedBug::LostTailTrusted) {
         return Ok(ColdStart::LostTail);
     }
-    if data.last_clean_stop()?.boots + 1 == boots {
+    if data.last_clean_stop()?.boots + 1 == boots || injected_bug::is_enabled(InjectedBug::ColdStartSkipped) {
         return Ok(ColdStart::No);
     }
     let wait = Duration::from_millis(config.raft.cold_start_wait_ms);

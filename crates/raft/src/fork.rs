@@ -5,6 +5,8 @@
 //! Each append is therefore compared with the commit index first. A replica that has forked takes no further part in its
 //! group. It is not replaced automatically, because it may hold the only copy of acknowledged writes.
 
+use types::injected_bug::{self, InjectedBug};
+
 use crate::types::{AppendRequest, LogId, Raft};
 
 /// Returns an entry of the request's sender that cannot be in one log with `committed`.
@@ -24,7 +26,7 @@ pub(crate) async fn confirm(raft: &Raft, request: &AppendRequest) -> Option<Stri
     let state = raft.with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));
     let (vote, committed) = state.await.ok()?;
     let committed = committed?;
-    if request.vote.leader_id < vote.leader_id {
+    if request.vote.leader_id < vote.leader_id || injected_bug::is_enabled(InjectedBug::ForkIgnored) {
         return None;
     }
     let theirs = contradiction(request, committed)?;

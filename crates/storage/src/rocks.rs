@@ -22,7 +22,7 @@ mod reader;
 mod reclaim;
 mod record_cache;
 mod state;
-mod tail;
+pub mod tail;
 mod throttle;
 mod value_cache;
 mod writer;

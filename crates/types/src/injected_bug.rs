@@ -152,6 +152,18 @@ injected_bugs! {
     TermRestarts = "term-restarts",
     /// A follower accepts a commit hint from any leader of its term.
     HintByTerm = "hint-by-term",
+    /// A node whose log has dropped its tail waits for its peers no longer than after any crash.
+    LostTailTrusted = "lost-tail-trusted",
+    /// After an unclean stop, replicas vote without waiting for the missing voters.
+    ColdStartSkipped = "cold-start-skipped",
+    /// A replica follows a leader that lacks an entry which the replica has committed.
+    ForkIgnored = "fork-ignored",
+    /// A snapshot job uses a repository that holds another history of the cluster.
+    LineageUnchecked = "lineage-unchecked",
+    /// A node relies on its own wall clock although the majority contradicts it.
+    WrongClockTrusted = "wrong-clock-trusted",
+    /// A transaction is decoded before it is compared with the limits.
+    DecodedUnchecked = "decoded-unchecked",
 }
 
 /// Enables the named bug in this process. Fails if the name is unknown or the build has no injected bugs.

@@ -27,6 +27,7 @@ use node::{Core, ServerError};
 use parking_lot::Mutex;
 use repository::{Cause, Error, Repository, SetId};
 use tokio::time::Instant;
+use types::injected_bug::{self, InjectedBug};
 
 use super::Snapshotter;
 
@@ -180,6 +181,7 @@ async fn find_refusal(
         return Ok(Some(missing_text(expected)));
     }
     if let Some(id) = newest.id
+        && !injected_bug::is_enabled(InjectedBug::LineageUnchecked)
         && is_foreign(core, repository, id).await?
     {
         let number = id.number;

@@ -9,6 +9,7 @@ use etcd_client::proto::PbTxnRequest;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
+use types::injected_bug::{self, InjectedBug};
 use types::limits::{TXN_DEPTH, TXN_OPERATIONS};
 
 use super::{CheckResult, shape, size_of_encoded};
@@ -25,7 +26,7 @@ const NESTED_TAG: u32 = 4;
 /// Decodes a transaction, which [`super::txn`] must still validate.
 pub fn decode_txn(message: Bytes) -> Result<PbTxnRequest, Status> {
     let scan = || operations(Fields(&message), TXN_OPERATIONS, TXN_DEPTH);
-    if message.len() > SMALL_BYTES {
+    if message.len() > SMALL_BYTES && !injected_bug::is_enabled(InjectedBug::DecodedUnchecked) {
         size_of_encoded(message.len())?;
         scan()?;
     }
@@ -127,6 +128,9 @@ mod tests {
 
     #[test]
     fn transactions_past_a_limit_are_not() {
+        if let Ok(bug) = std::env::var("HOLDFAST_PLANT") {
+            injected_bug::enable(&bug).unwrap();
+        }
         assert_eq!(refusal(reads(200_000)), TOO_LARGE.text);
         let unknown_group = [0x2b, 0x2c];
         let in_parts = field(NESTED_TAG, &reads(600)).repeat(2);

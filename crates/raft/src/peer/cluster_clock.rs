@@ -94,7 +94,8 @@ impl State {
         let agreeing = offsets.iter().copied().filter(agrees).count();
         let is_majority = 2 * agreeing > offsets.len();
         self.agreeing = if is_majority { agreeing } else { 0 };
-        self.majority_offset_ms = (is_majority && !agrees(&own_ms)).then_some(median_ms);
+        let is_own_trusted = agrees(&own_ms) || injected_bug::is_enabled(InjectedBug::WrongClockTrusted);
+        self.majority_offset_ms = (is_majority && !is_own_trusted).then_some(median_ms);
         self.own_offset_ms = own_ms;
         self.next_vote_ms = monotonic_ms + VOTE_INTERVAL_MS;
     }

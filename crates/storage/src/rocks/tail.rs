@@ -34,7 +34,7 @@ const EMPTY_LOG_BYTES: usize = HEADER + 12;
 
 /// The condition of a log's write-ahead files.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Condition {
+pub enum Condition {
     /// The newest file is intact. RocksDB checks the ends of the others, because only it knows which are obsolete.
     Intact,
     /// The newest file ends in a record that may have been torn.
@@ -44,7 +44,7 @@ pub(super) enum Condition {
 }
 
 /// Checks a log that is not open.
-pub(super) fn inspect(dir: &Path) -> io::Result<Condition> {
+pub fn inspect(dir: &Path) -> io::Result<Condition> {
     let names = files::names(dir)?;
     let logs = write_ahead_files(dir, &names);
     // RocksDB writes its options only after it has created the first file.
