@@ -9,6 +9,7 @@
 //! crash   keeps a prefix of each tail; the last log append may be torn between two records
 //! ```
 
+mod at_rest;
 mod disk;
 mod files;
 mod log;
@@ -17,4 +18,5 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub use at_rest::DiskCopy;
 pub use disk::{Chooser, MemoryDisk};

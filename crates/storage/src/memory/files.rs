@@ -11,14 +11,14 @@ use types::ReplicaId;
 use super::disk::MemoryDisk;
 use super::log::LogDisk;
 use crate::disk::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
-use crate::{FatalHandler, invalid_input};
+use crate::{FatalHandler, corrupt, invalid_input};
 
 /// File contents by name. As [`Disk`] requires, replacement is atomic and durable.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Files {
     contents: BTreeMap<String, Vec<u8>>,
     locked: Weak<()>,
-    owner: Option<LogOwner>,
+    pub(super) owner: Option<LogOwner>,
 }
 
 impl Files {
@@ -127,6 +127,12 @@ impl Disk for MemoryDisk {
                     "it belongs to node {} of cluster {}",
                     found.node, found.cluster
                 )),
+            });
+        }
+        if self.with_any_boot(|disk| disk.log.is_corrupt) {
+            return Err(OpenError {
+                what: OpenError::LOG,
+                source: corrupt("in-memory log: a synced write fails its checksum"),
             });
         }
         Ok(Stores {

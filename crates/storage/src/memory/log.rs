@@ -33,9 +33,26 @@ struct LogImage {
 
 type LogImages = BTreeMap<ReplicaId, LogImage>;
 
+/// The operations of one synced write.
+type LogWrite = Vec<(ReplicaId, LogOp)>;
+
+/// The last synced writes, which damage at the end of the log can undo.
+#[derive(Clone, Default)]
+struct Tail {
+    /// The log without them.
+    before: LogImages,
+    writes: VecDeque<LogWrite>,
+}
+
 #[derive(Default)]
 pub(super) struct LogDisk {
     synced: LogImages,
+    tail: Tail,
+    /// The number of synced writes.
+    sequence: u64,
+    has_lost_tail: bool,
+    /// Whether the log cannot be opened.
+    pub(super) is_corrupt: bool,
     current: LogImages,
     pub(super) unsynced: VecDeque<(ReplicaId, LogOp, Option<WriteCallback>)>,
     pub(super) corrupt_entries: BTreeSet<(ReplicaId, u64)>,
@@ -110,7 +127,53 @@ impl LogImage {
     }
 }
 
+fn apply_write(images: &mut LogImages, write: &LogWrite) {
+    for (replica, op) in write {
+        images.entry(*replica).or_default().apply(op);
+    }
+}
+
 impl LogDisk {
+    fn persist(&mut self, write: LogWrite) {
+        if write.is_empty() {
+            return;
+        }
+        apply_write(&mut self.synced, &write);
+        self.sequence += 1;
+        self.tail.writes.push_back(write);
+        if self.tail.writes.len() > MemoryDisk::MAX_LOST_WRITES
+            && let Some(oldest) = self.tail.writes.pop_front()
+        {
+            apply_write(&mut self.tail.before, &oldest);
+        }
+    }
+
+    /// Undoes the last synced writes. Nothing may be unsynced.
+    pub(super) fn lose_tail(&mut self, writes: usize) {
+        let lost = writes.min(self.tail.writes.len());
+        self.tail.writes.truncate(self.tail.writes.len() - lost);
+        self.sequence -= lost as u64;
+        self.synced = self.tail.before.clone();
+        for write in &self.tail.writes {
+            apply_write(&mut self.synced, write);
+        }
+        self.current = self.synced.clone();
+        self.has_lost_tail = true;
+    }
+
+    /// Returns a log with the synced contents of this one.
+    pub(super) fn copy(&self) -> LogDisk {
+        LogDisk {
+            synced: self.synced.clone(),
+            tail: self.tail.clone(),
+            current: self.synced.clone(),
+            unsynced: VecDeque::new(),
+            corrupt_entries: self.corrupt_entries.clone(),
+            stats: LogStats::default(),
+            ..*self
+        }
+    }
+
     /// Applies `op` and queues it for the next sync. Returns `false` if it is a no-op and needs no sync.
     fn enqueue(
         &mut self,
@@ -162,11 +225,13 @@ impl LogDisk {
         self.stats.syncs += 1;
         self.stats.operations += self.unsynced.len() as u64;
         let mut callbacks = Vec::new();
+        let mut write = Vec::new();
         for (replica, op, done) in self.unsynced.drain(..) {
-            if succeeds {
-                self.synced.entry(replica).or_default().apply(&op);
-            }
+            write.push((replica, op));
             callbacks.extend(done);
+        }
+        if succeeds {
+            self.persist(write);
         }
         callbacks
     }
@@ -177,14 +242,13 @@ impl LogDisk {
         let count = lost.len();
         let kept = choose(count + 1);
         assert!(kept <= count, "choose(n) must return less than n");
-        for (replica, op, _) in &lost[..kept] {
-            self.synced.entry(*replica).or_default().apply(op);
-        }
+        let survivors = lost[..kept].iter().map(|(replica, op, _)| (*replica, op.clone()));
+        let mut write: LogWrite = survivors.collect();
         if let Some((replica, LogOp::Append(records), _)) = lost.get(kept) {
             let torn = choose(records.len());
-            let op = LogOp::Append(records[..torn].to_vec());
-            self.synced.entry(*replica).or_default().apply(&op);
+            write.push((*replica, LogOp::Append(records[..torn].to_vec())));
         }
+        self.persist(write);
         self.current = self.synced.clone();
         self.stats = LogStats::default();
         lost.iter_mut().filter_map(|(_, _, done)| done.take()).collect()
@@ -329,5 +393,20 @@ impl LogStore for MemoryLog {
         self.disk
             .with(self.boot, |disk| Ok(disk.log.stats))
             .unwrap_or_default()
+    }
+
+    fn sequence(&self) -> u64 {
+        self.disk.with_any_boot(|disk| disk.log.sequence)
+    }
+
+    fn has_lost_tail(&self) -> bool {
+        self.disk.with_any_boot(|disk| disk.log.has_lost_tail)
+    }
+
+    fn forget_lost_tail(&self) -> io::Result<()> {
+        self.disk.with(self.boot, |disk| {
+            disk.log.has_lost_tail = false;
+            Ok(())
+        })
     }
 }

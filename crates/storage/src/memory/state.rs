@@ -45,6 +45,16 @@ impl StateDisk {
         self.durable.applied.clone()
     }
 
+    /// Returns a state with the durable contents of this one.
+    pub(super) fn copy(&self) -> StateDisk {
+        StateDisk {
+            durable: self.durable.clone(),
+            current: self.durable.clone(),
+            is_corrupt: self.is_corrupt,
+            ..StateDisk::default()
+        }
+    }
+
     pub(super) fn crash(&mut self, choose: Chooser<'_>) {
         let kept = choose(self.tail.len() + 1);
         self.persist(kept);
