@@ -14,6 +14,7 @@ mod queries;
 mod ranges;
 mod service_files;
 mod snapshots;
+mod write_ahead_files;
 
 /// A fuzz target.
 pub struct Target {
@@ -91,6 +92,11 @@ pub const TARGETS: &[Target] = &[
         name: "snapshots",
         run: snapshots::run,
         seeds: snapshots::seeds,
+    },
+    Target {
+        name: "write_ahead_files",
+        run: write_ahead_files::run,
+        seeds: write_ahead_files::seeds,
     },
 ];
 

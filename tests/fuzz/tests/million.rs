@@ -133,5 +133,6 @@ targets!(
     queries,
     ranges,
     service_files,
-    snapshots
+    snapshots,
+    write_ahead_files
 );
