@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Enables each injected bug in turn, in a dedicated build, and measures how quickly the simulator finds it: first with
 # full clusters, then with Raft alone. A failover bug must be found by the planner's model tests instead, which run
-# far more failovers per second. Prints a table, and exits with status 1 if a bug is not found.
+# far more failovers per second, and a bug that no simulated client provokes by a unit test. Prints a table, and exits
+# with status 1 if a bug is not found.
 # Usage: scripts/injected-bugs.sh [NAME ...]      (default: all)
 #   SEEDS=0..500 JOBS=2   the seeds, and how many run in parallel
 #   WITHIN=600            the time limit in seconds, per bug and tier
@@ -30,13 +31,14 @@ fi
 # Prints the first failing seed and its violation from the simulator's output, as a table cell.
 found_by() { sed -n 's/^seed [0-9]*: /&/p' <<<"$1" | head -n 1 | tr '|' '/' | cut -c1-160; }
 
-model_tests() { scripts/cargo.sh test --profile sim --locked -p planner --lib components::tests; }
+unit_tests() { scripts/cargo.sh test --profile sim --locked -p "$1" --lib "$2"; }
 
-# Prints the first of the planner's model tests that fail with a bug. A build error prints none.
-model_failures() {
+# Prints the first tests of a crate's module that fail with a bug. A build error prints none.
+# Usage: test_failures BUG CRATE MODULE
+test_failures() {
     local output
-    output=$(HOLDFAST_PLANT=$1 model_tests 2>&1) || true
-    sed -n 's/^test components::tests::\(.*\) \.\.\. FAILED$/\1/p' <<<"$output" | sed -n 1,3p | paste -s -d ' '
+    output=$(HOLDFAST_PLANT=$1 unit_tests "$2" "$3" 2>&1) || true
+    sed -n "s/^test $3::\(.*\) \.\.\. FAILED\$/\1/p" <<<"$output" | sed -n 1,3p | paste -s -d ' '
 }
 
 status=0
@@ -44,7 +46,7 @@ echo "| bug | found by | after |"
 echo "|---|---|---|"
 for name in "${names[@]}"; do
     row="| \`$name\` | **not found** | |"
-    tiers=("" --messages) workloads=()
+    tiers=("" --messages) workloads=() tests=()
     case $name in
         orders-before-step | fence-ignored | numbers-not-sent | failures-reset | erased-by-omission)
             workloads=(--workloads services)
@@ -64,15 +66,21 @@ for name in "${names[@]}"; do
         term-restarts) tiers=("") workloads=(--workloads 'continuity,moves') ;;
         hint-by-term) tiers=(--messages) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
-        promoted-unfenced | restart-trusted | laggard-promoted)
-            tiers=() started=$SECONDS
-            # A test that fails without the bug proves nothing.
-            [ -n "${has_baseline:-}" ] || model_tests >/dev/null
-            has_baseline=1
-            failed=$(model_failures "$name")
-            [ -z "$failed" ] || row="| \`$name\` | Planner model: $failed | $((SECONDS - started)) s |"
-            ;;
+        lost-tail-trusted | cold-start-skipped) tiers=("") workloads=(--workloads amnesia) ;;
+        fork-ignored) tiers=("") workloads=(--workloads fork) ;;
+        lineage-unchecked) tiers=("") workloads=(--workloads lineage) ;;
+        wrong-clock-trusted) tiers=("") workloads=(--workloads clocks) ;;
+        promoted-unfenced | restart-trusted | laggard-promoted) tiers=() tests=(planner components::tests) ;;
+        decoded-unchecked) tiers=() tests=(etcd check::encoded::tests) ;;
     esac
+    if [ ${#tests[@]} -gt 0 ]; then
+        started=$SECONDS
+        # A test that fails without the bug proves nothing.
+        [ "${baseline:-}" = "${tests[*]}" ] || unit_tests "${tests[@]}" >/dev/null
+        baseline=${tests[*]}
+        failed=$(test_failures "$name" "${tests[@]}")
+        [ -z "$failed" ] || row="| \`$name\` | Tests of \`${tests[0]}\`: $failed | $((SECONDS - started)) s |"
+    fi
     for tier in "${tiers[@]}"; do
         started=$SECONDS
         # shellcheck disable=SC2086  # an empty $tier must expand to no argument

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The wall-clock time at the start of a run: 2026-01-01.
-const EPOCH_MS: i64 = 1_767_225_600_000;
+pub(crate) const EPOCH_MS: i64 = 1_767_225_600_000;
 
 /// How a node's clocks deviate from true time. It persists across restarts of the node.
 #[derive(Debug, Default)]

@@ -15,6 +15,7 @@ use crate::plan::{Plan, SyncDelay};
 use crate::trace::Trace;
 use crate::world::{CrashKind, Violation, World};
 
+mod amnesia;
 mod clock;
 mod connection;
 mod crash;
@@ -27,6 +28,7 @@ mod refuse;
 mod repository;
 mod restart;
 
+pub use amnesia::{LogDamage, OLD_DISK};
 pub use crash::BLACKOUT;
 pub use member::MemberFault;
 
@@ -118,11 +120,22 @@ pub fn all() -> Vec<Box<dyn Fault<World>>> {
     ]
 }
 
-/// Returns [`all`] and the faults that belong to one workload.
+/// Returns the kinds of faults that make a disk forget. Only some seeds choose among them too.
+pub fn amnesia() -> Vec<Box<dyn Fault<World>>> {
+    vec![
+        Box::new(LogDamage::LostTail),
+        Box::new(LogDamage::Corrupt),
+        Box::new(LogDamage::Missing),
+        Box::new(amnesia::OldDisk),
+    ]
+}
+
+/// Returns [`all`], [`amnesia()`] and the faults that belong to one workload.
 pub fn with_special() -> Vec<Box<dyn Fault<World>>> {
     let mut kinds = all();
     kinds.push(Box::new(crash::Blackout));
     kinds.extend(MemberFault::ALL.map(|kind| Box::new(kind) as Box<dyn Fault<World>>));
+    kinds.extend(amnesia());
     kinds
 }
 

@@ -63,6 +63,8 @@ pub trait Invariant {
     fn name(&self) -> &'static str;
     /// Checks the invariant. An error describes the violation.
     fn check(&mut self, view: &ClusterView<'_>) -> Result<(), String>;
+    /// Notes that a replica's disk returns to an earlier state before its next start.
+    fn forget(&mut self, _replica: ReplicaId) {}
 }
 
 /// Creates the invariants that apply to every run.
@@ -140,7 +142,7 @@ fn is_on_a_disk(
 }
 
 /// Decodes a log entry, if it is a batch.
-fn batch_of(entry: &[u8]) -> Option<Batch> {
+pub(crate) fn batch_of(entry: &[u8]) -> Option<Batch> {
     match entry_from_proto(decode("a log entry", entry).ok()?).ok()?.payload {
         Payload::Normal(data) => Batch::decode(data.0).ok(),
         Payload::Blank | Payload::Membership(_) => None,

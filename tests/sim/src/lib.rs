@@ -25,6 +25,7 @@ pub mod repository;
 pub mod restored;
 pub mod revocation;
 pub mod run;
+pub mod scenario;
 pub mod steps;
 pub mod survival;
 pub mod trace;

@@ -11,7 +11,7 @@ use workload::{continuity, entities, outages};
 
 use crate::fault::{BLACKOUT, Fault, MemberFault};
 use crate::layout::Layout;
-use crate::survival;
+use crate::{scenario, survival};
 
 /// Of every 16 consecutive seeds, these draw a [`Layout`]. The others, which include all regression seeds, set nothing.
 const SEEDS_WITH_LAYOUT: std::ops::Range<u64> = 12..16;
@@ -189,7 +189,7 @@ impl Plan {
     /// Whether the cluster has a snapshot repository. Only runs with a workload that needs it get one, so
     /// that it does not perturb other seeds.
     pub fn has_repository(&self) -> bool {
-        self.has_archive() || self.workloads.iter().any(|name| name == "snapshots")
+        self.has_archive() || self.runs("snapshots") || self.runs(scenario::LINEAGE)
     }
 
     /// Whether the cluster archives its logs.
@@ -219,7 +219,18 @@ impl Plan {
         };
         known("fault", &self.faults, faults)?;
         let own = [crate::revocation::NAME, survival::NAME, survival::RECOVERY];
-        known("workload", &self.workloads, &[workload::NAMES, &own].concat())?;
+        let scenarios = scenario::ALL.map(|(name, _)| name);
+        known(
+            "workload",
+            &self.workloads,
+            &[workload::NAMES, &own, &scenarios].concat(),
+        )?;
+        if scenario::of(self).is_some() && (self.workloads.len() > 1 || !self.faults.is_empty()) {
+            return Err(format!(
+                "{} run alone, with their own faults",
+                scenarios.join(", ")
+            ));
+        }
         if self.runs(survival::NAME) && RECONFIGURING_WORKLOADS.iter().any(|name| self.runs(name)) {
             return Err("survival cannot run with moves or balancer, which outdate a status".into());
         }
@@ -237,6 +248,7 @@ impl Plan {
             self.workloads = workloads.to_vec();
             self.match_survival();
             self.match_member_faults();
+            scenario::adapt(&mut self);
         }
         if !faults.is_empty() {
             self.faults = faults.to_vec();

@@ -5,15 +5,15 @@
 //! 3. Heal all faults and require the cluster to converge within a bounded time.
 //! 4. Perform each workload's final reads and check its history.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use checker::page::Background;
 use machine::record::meta::SlotMap;
-use parking_lot::Mutex;
 use proto::v1;
 use proto::v1::cluster_client::ClusterClient;
 use serde::{Deserialize, Serialize};
@@ -25,9 +25,13 @@ use crate::layout::Layout;
 use crate::members;
 use crate::plan::Plan;
 use crate::revocation;
+use crate::scenario;
 use crate::survival::{self, Survival};
 use crate::trace::Trace;
 use crate::world::{Violation, World};
+
+/// Of every 32 consecutive seeds, these may have disks that forget. No regression seed with faults is among them.
+const SEEDS_WITH_AMNESIA: std::ops::Range<u64> = 24..32;
 
 /// Statistics of a run that found no violation.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +65,11 @@ pub fn faults() -> Vec<&'static str> {
 
 /// Derives this tier's plan from a seed.
 pub fn plan(seed: u64) -> Plan {
-    Plan::from_seed(seed, &fault::names(&fault::all()))
+    let mut kinds = fault::all();
+    if SEEDS_WITH_AMNESIA.contains(&(seed % 32)) {
+        kinds.extend(fault::amnesia());
+    }
+    Plan::from_seed(seed, &fault::names(&kinds))
 }
 
 /// Runs one seed.
@@ -78,6 +86,9 @@ pub fn run(plan: Plan, trace: Trace, store: Option<&Path>) -> Result<Report, Vio
     })?;
     set_replication(&mut world)?;
     world.converge("initial convergence")?;
+    if let Some(script) = scenario::of(&world.plan) {
+        return scenario::run(&mut world, script);
+    }
     for workload in &workloads {
         prepare(&mut world, workload)?;
         if workload.name() == entities::NAME {
@@ -139,7 +150,8 @@ fn heal(world: &mut World) -> Result<(), Violation> {
         world.bring_up(at);
     }
     world.stop_reconfiguring();
-    world.converge("convergence after the faults")
+    world.converge("convergence after the faults")?;
+    scenario::wait_until_disks_are_whole(world)
 }
 
 /// Keeps the clients running until each workload has a successful operation. A workload without one proves
@@ -165,32 +177,34 @@ fn wait_for_success(world: &mut World, workloads: &[Arc<dyn Workload>]) -> Resul
 }
 
 /// Runs a task on the clients' host, retrying until it succeeds.
-fn retry_until_ok<F>(
+pub(crate) fn retry_until_ok<T: 'static, F>(
     world: &mut World,
     description: &str,
     run: impl Fn(Client) -> F + 'static,
-) -> Result<(), Violation>
+) -> Result<T, Violation>
 where
-    F: Future<Output = Result<(), String>> + 'static,
+    F: Future<Output = Result<T, String>> + 'static,
 {
-    let last = Arc::new(Mutex::new(String::new()));
-    let last_error = last.clone();
-    let done: Arc<AtomicBool> = world.start_client(move |client| async move {
-        let mut attempt = client.clone();
-        while let Err(text) = run(attempt.clone()).await {
-            *last_error.lock() = text;
+    let latest = Rc::new(RefCell::new(Err(String::new())));
+    let result = latest.clone();
+    world.start_client(move |mut client| async move {
+        loop {
+            let outcome = run(client.clone()).await;
+            *latest.borrow_mut() = outcome;
+            if latest.borrow().is_ok() {
+                return;
+            }
             tokio::time::sleep(Duration::from_millis(200)).await;
             // Use a new client id, because the failed attempt may have left an unknown outcome.
-            attempt.id += 10_000;
+            client.id += 10_000;
         }
     });
     world.until(description, |_| {
-        if done.load(Ordering::Relaxed) {
-            Ok(())
-        } else {
-            Err(last.lock().clone())
-        }
-    })
+        result.borrow().as_ref().map(drop).map_err(String::clone)
+    })?;
+    result
+        .replace(Err(String::new()))
+        .map_err(|text| world.violation(text))
 }
 
 /// Sets the layout's replication settings, unless they are the defaults.

@@ -60,7 +60,7 @@ impl<'a> Survival<'a> {
     ) -> Result<Survival<'a>, Violation> {
         let mut survival = Survival {
             rng: RandomStream::named(world.plan.seed, NAME),
-            namespaces: namespaces(world.plan.partitions),
+            namespaces: namespaces(NAME, world.plan.partitions),
             unremoved: Vec::new(),
             world,
             faults,
@@ -347,10 +347,10 @@ impl<'a> Survival<'a> {
 }
 
 /// Finds a name for a namespace in each data partition.
-fn namespaces(partitions: u32) -> BTreeMap<PartitionId, &'static str> {
+pub(crate) fn namespaces(prefix: &str, partitions: u32) -> BTreeMap<PartitionId, &'static str> {
     let slots = SlotMap::spread(partitions);
     let mut found: BTreeMap<PartitionId, &'static str> = BTreeMap::new();
-    for name in (0u32..).map(|number| format!("{NAME}-{number}")) {
+    for name in (0u32..).map(|number| format!("{prefix}-{number}")) {
         let partition = slots.partition_of(Slot::of_namespace(&name));
         let partition = partition.expect("every slot belongs to a partition");
         found.entry(partition).or_insert_with(|| name.leak());
@@ -418,6 +418,6 @@ async fn recover(client: &Client, node: usize, partition: PartitionId) -> Result
         .map_err(describe)
 }
 
-fn describe(status: tonic::Status) -> String {
+pub(crate) fn describe(status: tonic::Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }

@@ -1,5 +1,6 @@
 //! The simulated cluster of the full-cluster tier: hosts, network, time, clients and fault hooks.
 
+mod amnesia;
 mod faults;
 
 use std::pin::Pin;
@@ -104,8 +105,11 @@ pub struct World {
     skewed: bool,
     /// See [`ClientContext::clock_lead_ms`].
     pub(crate) clock_lead_ms: Arc<std::sync::atomic::AtomicU64>,
-    /// The replicas that lost data, once a data-loss fault was injected.
-    lost: Option<Vec<ReplicaId>>,
+    /// The replicas that lost data, and have not got it back.
+    lost: Vec<ReplicaId>,
+    /// Whether a fault of module `fault::loss` was injected, or a controller destroyed.
+    has_lost_data: bool,
+    amnesia: amnesia::Amnesia,
     pub(crate) links: Links,
     /// The clients' own link to the snapshot repository, if the run has one.
     repository_link: Option<RepositoryLink>,
@@ -181,7 +185,9 @@ impl World {
             clock: Arc::default(),
             skewed: false,
             clock_lead_ms: Arc::default(),
-            lost: None,
+            lost: Vec::new(),
+            has_lost_data: false,
+            amnesia: amnesia::Amnesia::default(),
             links,
             repository_link: clients_link,
         })
@@ -191,6 +197,7 @@ impl World {
     pub fn step(&mut self) -> Result<(), Violation> {
         PROGRESS_MS.store(self.now_ms(), Ordering::Relaxed);
         self.trace.set_time(self.now_ms());
+        self.tend_disks();
         if let Err(error) = self.sim.step() {
             return Err(self.violation(format!("a client failed: {error}")));
         }
@@ -200,13 +207,16 @@ impl World {
         if let Some(panic) = self.trace.panic() {
             return Err(self.violation(format!("panic: {panic}")));
         }
-        let cores: Vec<_> = self.controllers.iter().map(|it| it.core()).collect();
+        let mut cores: Vec<_> = self.controllers.iter().map(|it| it.core()).collect();
+        if let Some(forked) = self.amnesia.forked {
+            cores[forked] = None;
+        }
         let hosts: Vec<_> = self.controllers.iter().zip(&cores).map(host).collect();
         let open = self.changes.changed(&hosts);
         let view = ClusterView {
             hosts: &hosts,
             now_ms: self.now_ms(),
-            lost: self.lost.as_deref().unwrap_or_default(),
+            lost: &self.lost,
             changed: &open,
         };
         self.leaders.sample(&view);
@@ -298,14 +308,15 @@ impl World {
         )
     }
 
-    /// Whether a node may still lose data, which is allowed once per run.
+    /// Whether a node may lose data: none has done so for good, and no disk is forgetful.
     pub fn may_lose_data(&self) -> bool {
-        self.lost.is_none()
+        !self.has_lost_data && self.is_every_disk_whole()
     }
 
     /// Records the replicas that lost data.
     pub fn record_data_loss(&mut self, replicas: Vec<ReplicaId>) {
-        self.lost.get_or_insert_default().extend(replicas);
+        self.has_lost_data = true;
+        self.lost.extend(replicas);
     }
 
     /// Erases a node's disk, and keeps the node down until it is [replaced](World::replace).

@@ -149,8 +149,8 @@ fn corrupt(world: &World, target: usize, held: &[HostedReplica], rng: &mut Rando
     corrupted
 }
 
-/// Picks the one node that may lose data in this run.
-fn victim(world: &World, rng: &mut RandomStream) -> Option<usize> {
+/// Picks a node that may lose data.
+pub(super) fn victim(world: &World, rng: &mut RandomStream) -> Option<usize> {
     let target = rng.below(world.controllers.len() as u64) as usize;
     let spare = world.controllers.len() >= 3 && !world.is_down(target);
     (spare && world.may_lose_data()).then_some(target)

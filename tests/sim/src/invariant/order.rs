@@ -1,6 +1,7 @@
 //! Monotonicity and ordering of a replica's Raft state:
 //!
-//! - The term never decreases, even across restarts, because it is reported only once synced.
+//! - The term never decreases, even across restarts, because it is reported only once synced. A disk that has
+//!   forgotten is the exception.
 //! - The commit and applied indexes never decrease within one process.
 //! - The log is purged only up to the index that is durable in the state.
 //! - The log never ends before the commit index.
@@ -68,6 +69,10 @@ impl Invariant for Monotonicity {
             check_commit_bound(open)?;
         }
         Ok(())
+    }
+
+    fn forget(&mut self, replica: ReplicaId) {
+        self.before.remove(&replica);
     }
 }
 

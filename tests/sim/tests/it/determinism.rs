@@ -104,6 +104,31 @@ fn partition_without_a_quorum_is_recovered_under_faults() {
     assert!(!stdout.contains("\"recover\":0"), "nothing was recovered");
 }
 
+#[test]
+fn forgetful_disks_lose_nothing_under_other_faults() {
+    let faults = "lost-tail,corrupt-log,missing-log,old-disk,kill,cut";
+    let stdout = check(&[
+        "--seeds",
+        "1..4",
+        "--workloads",
+        "set",
+        "--faults",
+        faults,
+        "--jobs",
+        "2",
+    ]);
+    for fault in faults.split(',') {
+        assert!(stdout.contains(&format!("{fault:?}:")), "never injected {fault}");
+    }
+}
+
+#[test]
+fn scenarios_pass_and_are_deterministic() {
+    for (name, _) in sim::scenario::ALL {
+        check(&["--seeds", "0..2", "--workloads", name, "--twice", "--jobs", "2"]);
+    }
+}
+
 /// Defines a test for each seed that has exposed a bug.
 macro_rules! regression_seeds {
     ($($name:ident: $arguments:expr;)*) => {
@@ -179,6 +204,8 @@ fn invalid_arguments_are_rejected() {
         &["--seeds", "1..2", "--workloads", "no-such-load"],
         &["--seed", "1", "--workloads", "survival,moves"],
         &["--seed", "1", "--workloads", "recovery,set"],
+        &["--seed", "1", "--workloads", "fork,set"],
+        &["--seed", "1", "--workloads", "amnesia", "--faults", "kill"],
         &["--plan", "no-such-file"],
         &[],
     ] {
