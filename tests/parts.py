@@ -114,7 +114,7 @@ PARTS = {
     "long": Part("long", reads=f"tests/sim/* {WORKLOADS}"),
     "rustdoc": Part("rustdoc", reads="*.rs"),
     "chaos": Part(
-        "chaos-secure chaos-voters chaos-entities chaos-archive sim-archive",
+        "chaos-secure chaos-voters chaos-amnesia chaos-entities chaos-archive sim-archive",
         reads=f"jepsen/run jepsen/src/* tests/sim/src/* {WORKLOADS}",
     ),
     "operations": Part(

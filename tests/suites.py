@@ -116,6 +116,11 @@ LONG_SUITES = {
         "--secure --workload kv,register,set --nodes 6 --voters 5 --zones 3 --partitions 2 --time 2m"
         " --log-entries 50 --gap 500 2500 --rate 10 --nemesis cut,destroy,kill,members,pause,power",
     ),
+    "chaos-amnesia": chaos(
+        "controllers whose logs are damaged, or whose disks return from an earlier copy",
+        "--workload kv,register,set --nodes 3 --partitions 2 --time 2m --gap 500 2500 --rate 10"
+        " --nemesis clock,cut,damaged-log,lost-tail,old-disk",
+    ),
     "chaos-entities": chaos(
         "killed, paused and cut off entity members and controllers",
         "--secure --workload entities --nodes 3 --partitions 1 --time 1m --gap 500 2500 --rate 10"

@@ -6,6 +6,7 @@
 //!        data/     FUSE mount that the controller uses
 //!        behind/   backing files
 //!        kept/     removed or replaced files, retained until that change is synced
+//!        copy/     an earlier copy of the backing files, until it replaces them
 //!        ballast   file that fills the disk
 //! ```
 
@@ -83,8 +84,26 @@ impl Disk {
     /// Deletes all files and returns the number of bytes freed. The controller must be dead.
     pub fn wipe(&self) -> Result<u64> {
         let before = self.free()?;
-        self.files.wipe().context("cannot wipe a disk")?;
+        self.change_at_rest(|data| {
+            std::fs::remove_dir_all(data)?;
+            Ok(std::fs::create_dir(data)?)
+        })?;
         Ok(self.free()?.saturating_sub(before))
+    }
+
+    /// Durably changes the files behind the data directory. The controller must be dead.
+    pub fn change_at_rest<T>(&self, change: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        let data = self.files.settle().context("cannot settle a disk")?;
+        change(data).with_context(|| format!("cannot change {}", data.display()))
+    }
+
+    /// Copies the data directory at one instant, as a snapshot of a volume does. Returns the copy, which is on this disk.
+    pub fn copy(&self) -> Result<PathBuf> {
+        let copy = self.dir.join("copy");
+        let to = copy.to_string_lossy();
+        self.files
+            .frozen(|data| system::run("cp", &["-aT", &data.to_string_lossy(), &to]))?;
+        Ok(copy)
     }
 
     /// Accepts writes again after a power loss.

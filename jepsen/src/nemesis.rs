@@ -10,6 +10,7 @@ use anyhow::Result;
 use crate::cluster::Cluster;
 use workload::random::RandomStream;
 
+mod amnesia;
 mod clock;
 mod cut;
 pub mod destroy;
@@ -73,6 +74,9 @@ impl ActiveFault {
 /// All kinds of fault.
 pub fn all() -> Vec<Box<dyn Nemesis>> {
     vec![
+        Box::new(amnesia::Amnesia::DamagedLog),
+        Box::new(amnesia::Amnesia::LostTail),
+        Box::new(amnesia::Amnesia::OldDisk),
         Box::new(clock::Clock),
         Box::new(cut::Cut),
         Box::new(cut::Reset),

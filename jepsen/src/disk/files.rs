@@ -83,17 +83,21 @@ impl FaultyFs {
         self.faults.lock().powered_off = false;
     }
 
-    /// Deletes all files permanently. The process that had them open must be dead.
-    pub fn wipe(&self) -> io::Result<()> {
+    /// Makes all changes durable, and returns the backing directory. The process that had files open must be dead.
+    pub fn settle(&self) -> io::Result<&Path> {
         let mut state = self.state.lock();
         state.names.clear();
         state.open.clear();
         state.journal = Journal::default();
-        for parent_dir in [&self.backing_dir, &self.retained_dir] {
-            std::fs::remove_dir_all(parent_dir)?;
-            std::fs::create_dir(parent_dir)?;
-        }
-        Ok(())
+        std::fs::remove_dir_all(&self.retained_dir)?;
+        std::fs::create_dir(&self.retained_dir)?;
+        Ok(&self.backing_dir)
+    }
+
+    /// Reads the backing directory while every change waits.
+    pub fn frozen<T>(&self, read: impl FnOnce(&Path) -> T) -> T {
+        let _frozen = self.state.lock();
+        read(&self.backing_dir)
     }
 
     /// Handles one request.
