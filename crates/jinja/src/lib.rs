@@ -1,9 +1,9 @@
 //! Checks and renders the templates of service files, within limits.
 //!
 //! The command line checks a template and an agent renders it. Both apply the limits, because a client of the API can
-//! store any text as a template. No limit covers the nesting of the values that a template builds while it runs, for which
-//! MiniJinja has no hook.
+//! store any text as a template. The nesting of values is known only while it runs, so only rendering checks that.
 
+mod assignments;
 mod nesting;
 
 use std::io::{self, Write};
@@ -19,6 +19,8 @@ pub use minijinja::Error;
 pub const TEMPLATE_TAG_OPERATORS: usize = 200;
 /// Maximum number of `elif` branches of a template's `if`, together with those that enclose it.
 pub const TEMPLATE_BRANCHES: usize = 200;
+/// Maximum nesting of the lists and maps in a value that a template assigns with `set`.
+pub const TEMPLATE_VALUE_DEPTH: usize = 100;
 /// Maximum work of rendering one template: its instructions, and the size of the values that it builds.
 pub const TEMPLATE_FUEL: u64 = 2_000_000;
 /// Maximum size of a rendered template, in bytes.
@@ -45,19 +47,21 @@ pub fn check(template: &str) -> Result<(), SyntaxError> {
 
 /// Renders a template. An undefined variable is an error, and nothing is escaped.
 pub fn render(name: &str, template: &str, context: &impl Serialize) -> Result<Vec<u8>, Error> {
-    nesting::check(template).map_err(|SyntaxError { line, detail }| {
+    let assigned = nesting::check(template).map_err(|SyntaxError { line, detail }| {
         Error::new(
             minijinja::ErrorKind::SyntaxError,
             format!("{detail} (in {name}:{line})"),
         )
     })?;
+    let template = assignments::guard(template, &assigned);
     let mut environment = Environment::new();
+    environment.add_filter(assignments::FILTER, assignments::check);
     environment.set_syntax(SyntaxConfig::builder().keep_trailing_newline(true).build()?);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_fuel(Some(TEMPLATE_FUEL));
     let mut output = BoundedOutput(Vec::new());
-    let template = environment.template_from_named_str(name, template)?;
+    let template = environment.template_from_named_str(name, &template)?;
     template.render_captured_to(Value::from(Serde(context)), &mut output)?;
     Ok(output.0)
 }

@@ -4,12 +4,14 @@
 //! `not not ...` or `elif ... elif ...`, so a long one overflows the stack. Its lexer is not a stable interface, so this module
 //! finds the tags itself, by the same rules. It leaves every other error to the compiler, which stops at the first one.
 
+use crate::assignments::Assignment;
 use crate::{SyntaxError, TEMPLATE_BRANCHES, TEMPLATE_TAG_OPERATORS};
 
 const KEYWORDS: [&[u8]; 6] = [b"and", b"or", b"not", b"if", b"in", b"is"];
 
-/// Fails if a template exceeds [`TEMPLATE_TAG_OPERATORS`] or [`TEMPLATE_BRANCHES`].
-pub fn check(template: &str) -> Result<(), SyntaxError> {
+/// Fails if a template exceeds [`TEMPLATE_TAG_OPERATORS`] or [`TEMPLATE_BRANCHES`]. Returns its assignments.
+pub fn check(template: &str) -> Result<Vec<Assignment>, SyntaxError> {
+    let mut assignments = Vec::new();
     // For each open `if`, the number of `elif` branches that were open when it began.
     let mut enclosing = Vec::new();
     let mut branches = 0;
@@ -37,6 +39,10 @@ pub fn check(template: &str) -> Result<(), SyntaxError> {
             ("%}", "if") => enclosing.push(branches),
             ("%}", "elif") => branches += 1,
             ("%}", "endif") => branches = enclosing.pop().unwrap_or(0),
+            ("%}", "set") => {
+                let tag = template.len() - statement(body).1.len()..template.len() - rest.len();
+                assignments.extend(Assignment::parse(template, tag));
+            }
             ("%}", "raw") => rest = skip_raw(rest),
             _ => {}
         }
@@ -51,7 +57,7 @@ pub fn check(template: &str) -> Result<(), SyntaxError> {
             )));
         }
     }
-    Ok(())
+    Ok(assignments)
 }
 
 fn is_word(byte: &u8) -> bool {
