@@ -39,6 +39,17 @@ pub use crate::volume::DATA;
 pub const TOPOLOGY: &str = "topology.json";
 /// Name of the directory of rendered files within an instance's group directory.
 pub const FILES: &str = "files";
+/// The directories in which the agent replaces files, and which are not erased with an instance or a service.
+const RECORD_DIRECTORIES: [&str; 8] = [
+    ".",
+    "services",
+    "exec",
+    "exec/instances",
+    "docker",
+    "docker/instances",
+    "leases",
+    "secret-values",
+];
 
 /// The directories of one instance.
 #[derive(Clone, Debug, Default)]
@@ -206,6 +217,9 @@ impl Store {
         // Instance records hold this path, so it must not depend on the next agent's working directory.
         let dir = dir.canonicalize().map_err(io_error("resolve", dir))?;
         let lock = lock(&dir)?;
+        for name in RECORD_DIRECTORIES {
+            holdfast_file::remove_temporaries(&dir.join(name));
+        }
         let mut host = read_host(&dir)?.unwrap_or_default();
         if host.uid == 0 {
             host.uid = env.rng.nonzero();
@@ -328,5 +342,25 @@ impl Store {
         let owned_path = path.to_owned();
         let done = self.blocking.run(move || work(&owned_path)).await;
         done.map_err(io_error("write", path))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_writes_are_removed_at_startup() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let leftovers = [".", "services", "exec/instances", "secret-values"].map(|name| {
+            fs::create_dir_all(dir.path().join(name)).expect("created");
+            let path = dir.path().join(name).join(".holdfast-a.tmp");
+            fs::write(&path, "half").expect("written");
+            path
+        });
+        let record = dir.path().join("secret-values/1-1");
+        fs::write(&record, "kept").expect("written");
+        Store::open(dir.path(), &Env::production()).expect("opened");
+        assert!(record.exists() && !leftovers.iter().any(|path| path.exists()));
     }
 }

@@ -7,5 +7,5 @@ mod replace;
 mod text;
 
 #[cfg(unix)]
-pub use replace::{WriteOptions, is_temporary, replace};
+pub use replace::{WriteOptions, is_temporary, remove_temporaries, replace};
 pub use text::{FILE_BYTES, read, read_from};

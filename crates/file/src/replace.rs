@@ -1,7 +1,7 @@
 //! Replaces a file atomically: writes a temporary file beside it, syncs that, renames it, and syncs the directory.
 //!
 //! A reader sees the old content or the new one. Each call has its own temporary file, so concurrent writers do not
-//! mix their content. A failed call removes it; a crash leaves it behind, and [`is_temporary`] recognizes it.
+//! mix their content. A failed call removes it; a crash leaves it behind, for [`remove_temporaries`].
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
@@ -64,6 +64,16 @@ pub fn replace(path: &Path, content: impl AsRef<[u8]>, options: WriteOptions) ->
 /// Whether a file's name is that of a temporary file of [`replace`].
 pub fn is_temporary(name: &str) -> bool {
     name.starts_with(TEMPORARY_PREFIX) && name.ends_with(TEMPORARY_SUFFIX)
+}
+
+/// Removes what interrupted calls of [`replace`] have left in a directory, as far as it can. A call that is still running
+/// there would fail.
+pub fn remove_temporaries(directory: &Path) {
+    for entry in directory.read_dir().into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(is_temporary) {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub struct CacheFile {
 }
 
 impl CacheFile {
-    /// Locates the file in `dir`, creating the directory if needed.
+    /// Locates the file in `dir`, creating the directory if needed, and removes what interrupted writes have left there.
     pub fn in_dir(dir: &Path) -> io::Result<CacheFile> {
         CacheFile::named(dir, "endpoints")
     }
@@ -82,6 +82,7 @@ impl CacheFile {
     pub fn named(dir: &Path, name: &str) -> io::Result<CacheFile> {
         dir.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        holdfast_file::remove_temporaries(dir);
         Ok(CacheFile { path: dir.join(name) })
     }
 
@@ -224,6 +225,10 @@ mod tests {
     fn cache_round_trips_and_corruption_reads_as_empty() {
         let dir = tempfile::tempdir().expect("temp dir");
         let file = CacheFile::in_dir(&dir.path().join("new")).expect("created");
+        let leftover = dir.path().join("new/.holdfast-a.tmp");
+        fs::write(&leftover, "half").expect("written");
+        CacheFile::in_dir(&dir.path().join("new")).expect("opened");
+        assert!(!leftover.exists());
         let mut cache = file.read("default/web");
         assert_eq!(cache.latest, v1::EndpointsChange::default());
         cache.apply(&change(7, 5, true, &[3, 1], &[]));
