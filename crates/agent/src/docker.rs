@@ -17,6 +17,7 @@
 mod commands;
 mod container;
 mod engine;
+mod exit;
 mod health;
 mod output;
 mod preflight;
@@ -44,7 +45,7 @@ use tonic::{Request, Response, Status};
 use crate::command;
 use crate::config::Config;
 use crate::exec::record::{EpochFence, StartRecord, persist_error};
-use crate::exec::{LogRotation, limits, log, marker, sockets};
+use crate::exec::{LogRotation, log, marker, sockets, table};
 use crate::files::{self, FileError};
 use crate::task::ScopedTask;
 use crate::variables::Environment;
@@ -58,8 +59,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `List` waits for the engine to locate a draining container.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The exit status of a container whose program received SIGKILL.
-const KILLED: i64 = 128 + 9;
 
 /// The built-in container driver.
 pub struct DockerDriver {
@@ -78,6 +77,7 @@ struct DockerState {
     /// Why the engine counts as down. Empty while it does not.
     engine_error: Mutex<String>,
     epoch: EpochFence,
+    boot_id: String,
     env: Env,
 }
 
@@ -119,6 +119,7 @@ impl DockerDriver {
             engine: Engine::new(socket),
             engine_error: Mutex::default(),
             epoch: EpochFence::open(dir),
+            boot_id: table::boot_id(),
             env: env.clone(),
         });
         let slots = records.into_iter().map(|(_, record)| {
@@ -271,6 +272,7 @@ impl DockerState {
         slot: &watch::Sender<StartRecord>,
     ) -> Result<(), Status> {
         let mut record = StartRecord::new(start, request);
+        record.boot_id.clone_from(&self.boot_id);
         record.container_name = self.host.new_name(request, &record);
         record.container_data = request.settings.get("data").cloned().unwrap_or_default();
         let home = record.home.clone();
@@ -444,7 +446,7 @@ impl DockerState {
             let stream = self.engine.output(&name, is_running).await?;
             output::copy(stream, record, cursor, self.host.logs, self.env.blocking).await?;
             if !is_running {
-                let exit = describe_exit(&state, record.memory_limit);
+                let exit = exit::describe(&state, record, &self.boot_id);
                 let home = record.home.clone();
                 let offset = record.log_offset;
                 record.text = self
@@ -473,19 +475,5 @@ impl DockerState {
             tracing::warn!(container = name, %error, "failed to remove a stopped container");
         }
         Ok(())
-    }
-}
-
-fn describe_exit(state: &ContainerState, memory_limit: u64) -> String {
-    match (
-        state.exit_code.unwrap_or(-1),
-        state.oom_killed == Some(true),
-        memory_limit,
-    ) {
-        (_, true, 0) => "out of memory".to_owned(),
-        (_, true, limit) => limits::out_of_memory(limit),
-        // The engine misses an out-of-memory kill if it learns of the exit first.
-        (KILLED, false, limit @ 1..) => format!("killed, possibly {}", limits::out_of_memory(limit)),
-        (code, ..) => format!("exit status: {code}"),
     }
 }
