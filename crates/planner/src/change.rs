@@ -33,7 +33,7 @@ use service_machine::{Group, GroupId, Instance, InstanceIntent, InstanceState, S
 use crate::driver::Snapshot;
 use crate::reason::Reason;
 use crate::services::HostView;
-pub use dag::{Dag, PlanStep, Proposal, StepAction, StepState, dag, preview};
+pub use dag::{Dag, PlanStep, Proposal, StepAction, StepState, dag, dag_with_hosts, preview};
 pub(crate) use gates::Gates;
 pub(crate) use waves::WaveIndex;
 use waves::Waves;

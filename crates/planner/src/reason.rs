@@ -87,7 +87,7 @@ pub(crate) enum Reason {
     #[error("{instance} stays on its draining host, because no other host is suitable")]
     NoHostForDrain { instance: String },
     #[error("{instance} stays on its host, because host {destination} is no longer suitable")]
-    UnsuitableDestination { instance: String, destination: u64 },
+    UnsuitableDestination { instance: String, destination: String },
     #[error("hook {hook} is failing on {runner}: {output}")]
     TaskFailing {
         hook: String,
@@ -155,7 +155,7 @@ pub(crate) enum Reason {
         "the replaced {instance} may still acknowledge writes, which can block a failover; once host {host} is down \
          permanently, run `holdfast host remove`"
     )]
-    ReplacedMember { instance: String, host: u64 },
+    ReplacedMember { instance: String, host: String },
     /// With the reason that the change of primary has recorded.
     #[error("{0}; retrying")]
     SwitchoverFailed(String),

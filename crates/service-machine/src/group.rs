@@ -154,6 +154,9 @@ pub struct SwitchoverRequest {
     /// Promotes it without a quorum.
     #[prost(bool, tag = "2")]
     pub force: bool,
+    /// Whether the guard has requested it, because the primary is to be evicted or deleted.
+    #[prost(bool, tag = "3")]
+    pub for_eviction: bool,
 }
 
 /// Who is primary, and what is known about the other members.

@@ -58,6 +58,6 @@ pub use record::{
 };
 pub use records::{EntitySchemas, ServiceRecords, instance_name};
 pub use spec::Spec;
-pub use state::{Cause, Desired, Health, InstanceState, MISSING_ON_HOST, Phase};
+pub use state::{Cause, Desired, Health, InstanceState, MISSING_ON_HOST, PRIMARY_DOWN, Phase};
 pub use validation::ValidationError;
 pub use volume::{Volume, VolumeId};

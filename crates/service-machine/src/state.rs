@@ -211,6 +211,8 @@ pub enum Cause {
 ///
 /// Do not reword it: it is stored in instances and events, and readers of those records compare against it.
 pub const MISSING_ON_HOST: &str = "its host does not have it any more";
+/// The text of a primary that is known to be dead, but stays `Ready` because no failover can replace it.
+pub const PRIMARY_DOWN: &str = "no replica's host can connect to it";
 
 #[cfg(test)]
 mod tests {

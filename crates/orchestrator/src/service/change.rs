@@ -295,7 +295,12 @@ impl Changes for Service {
             };
             refused(RefusalKind::NotFound, text)
         })?;
-        let derived = self.derive(move || describe(&space, &plan, planner::change::dag(&records, &plan)));
+        let map = self.core.map();
+        let derived = self.derive(move || {
+            let host_name = |id: u64| map.host(id).map_or(id.to_string(), |host| host.name.clone());
+            let dag = planner::change::dag_with_hosts(&records, &plan, &host_name);
+            describe(&space, &plan, dag)
+        });
         into_rpc_result(derived.await)
     }
 

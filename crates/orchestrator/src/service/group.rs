@@ -49,7 +49,11 @@ impl Groups for Service {
         let group = group.ok_or_else(|| missing("group"))?;
         let change = Change::Switchover(Switchover {
             group: group_id(&group),
-            request: SwitchoverRequest { to, force },
+            request: SwitchoverRequest {
+                to,
+                force,
+                for_eviction: false,
+            },
         });
         self.change(&group.namespace, &group.name, change).await
     }

@@ -196,6 +196,11 @@ pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
 
 /// Returns the steps of a plan as they follow from the records. An ended plan has none.
 pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
+    dag_with_hosts(all, plan, &|host| host.to_string())
+}
+
+/// Like [`dag`], with the names of the hosts to which instances move.
+pub fn dag_with_hosts(all: &ServiceRecords, plan: &ChangePlan, host_name: &dyn Fn(u64) -> String) -> Dag {
     let Some(spec) = all.spec().filter(|_| plan.is_open()) else {
         return Dag::default();
     };
@@ -204,7 +209,7 @@ pub fn dag(all: &ServiceRecords, plan: &ChangePlan) -> Dag {
         limits: limits::describe(all, spec, plan.kind()),
     };
     match plan.kind() {
-        PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan),
+        PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan, host_name),
         kind => {
             if kind.is_rollout() {
                 // The hosts matter only to the gates.
@@ -386,7 +391,7 @@ impl Dag {
     }
 
     /// Adds the moves of a drain or a rebalance. A primary moves after its replicas.
-    fn add_moves(&mut self, all: &ServiceRecords, plan: &ChangePlan) {
+    fn add_moves(&mut self, all: &ServiceRecords, plan: &ChangePlan, host_name: &dyn Fn(u64) -> String) {
         for id in plan
             .moves
             .keys()
@@ -422,7 +427,7 @@ impl Dag {
                 let mut step =
                     PlanStep::of_instance(StepAction::Move, instance, StepState::new(has_started, false));
                 if let Some(host) = plan.moves.get(&instance.id) {
-                    step.target = format!("{} to host {host}", step.target);
+                    step.target = format!("{} to host {}", step.target, host_name(*host));
                 }
                 let id = self.push(step, if is_primary(instance) { &replicas } else { &[] });
                 replicas.push(id);

@@ -157,7 +157,11 @@ impl Operator {
                 running.max_by_key(|id| (replication.member(*id).is_some(), database.is_complete(*id)))
             {
                 database.force(replication.term);
-                let request = SwitchoverRequest { to, force: true };
+                let request = SwitchoverRequest {
+                    to,
+                    force: true,
+                    for_eviction: false,
+                };
                 self.send(
                     &format!("service switchover web --to {to} --force"),
                     Change::Switchover(Switchover {
@@ -207,7 +211,10 @@ impl Operator {
             Action::Policy(waves) => self.set_policy(waves),
             Action::Approve => self.approve(APPROVER, "change approve web", control(PlanControl::Approve)),
             Action::ApproveOwn => self.approve(AUTHOR, "change approve web", control(PlanControl::Approve)),
-            Action::Promote => self.approve(APPROVER, "service promote web", Change::Promote(Empty {})),
+            Action::Promote => {
+                let line = "change approve web  # through the API's Rollouts.Promote";
+                self.approve(APPROVER, line, Change::Promote(Empty {}))
+            }
             Action::PauseChange => self.send("change pause web", control(PlanControl::Pause)),
             Action::ResumeChange => self.send("change resume web", control(PlanControl::Resume)),
             Action::Abort => self.send("change abort web", control(PlanControl::Abort)),

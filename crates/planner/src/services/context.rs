@@ -77,6 +77,13 @@ impl<'a> Context<'a> {
             .is_some_and(ObservedHost::is_reachable)
     }
 
+    /// A host's name, or its ID if it has been removed.
+    pub(super) fn host_name(&self, host: u64) -> String {
+        let name = self.input.hosts.get(&host).map(|host| host.name.clone());
+        name.filter(|name| !name.is_empty())
+            .unwrap_or_else(|| host.to_string())
+    }
+
     /// Why a host cannot tell what has become of the service's instances, although its agent is heard from.
     pub(super) fn driver_error(&self, host: u64) -> Option<String> {
         let observed = self.input.hosts.get(&host)?;

@@ -66,7 +66,8 @@ pub(super) fn observe_host(context: &Context<'_>, draft: &mut Draft<'_>, id: u64
         let text = match context.driver_error(host) {
             Some(error) => error,
             None if draft.instances[&id].has_pinned_data() => place::waiting_for_volume(context, host),
-            None => format!("host {host} is unreachable"),
+            None if is_known => format!("host {} is unreachable", context.host_name(host)),
+            None => format!("host {host} was removed"),
         };
         let cause = match state {
             InstanceState::Terminating => draft.instances[&id].cause(),

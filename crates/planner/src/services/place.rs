@@ -156,7 +156,10 @@ fn start_blocker(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) 
 /// Why a stateful instance cannot run while `host` is away.
 pub(super) fn waiting_for_volume(context: &Context<'_>, host: u64) -> String {
     if context.input.hosts.contains_key(&host) {
-        format!("waiting for host {host}, which has its volume")
+        format!(
+            "waiting for host {}, which has its volume",
+            context.host_name(host)
+        )
     } else {
         format!(
             "host {host} was removed with its volume; use `holdfast instance replace` or `holdfast volume attach`"

@@ -181,7 +181,7 @@ fn wait_for_host(
     draft.blocked = Some(match destination {
         Some(destination) => Reason::UnsuitableDestination {
             instance,
-            destination,
+            destination: context.host_name(destination),
         },
         None => Reason::NoHostForDrain { instance },
     });

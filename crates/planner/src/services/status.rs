@@ -1,6 +1,8 @@
 //! Derives the service's health, phase and problems, for operators and for clients that wait for a change.
 
-use service_machine::{Cause, Health, Instance, InstanceState, Phase, ReasonKind, instance_name};
+use service_machine::{
+    Cause, Health, Instance, InstanceState, PRIMARY_DOWN, Phase, ReasonKind, instance_name,
+};
 
 use super::{Context, Draft, Goal, Permits, ProcessStatus, election};
 use crate::reason::Reason;
@@ -12,6 +14,7 @@ pub(super) fn update_status(context: &Context<'_>, draft: &mut Draft<'_>) {
     };
     // It keeps its state until its host is lost, so that nothing stops it for being broken.
     let dead_primary = election::is_primary_dead(context, draft).then_some(draft.group.replication.primary);
+    label_dead_primary(draft, dead_primary);
     let ready = draft
         .instances
         .values()
@@ -32,6 +35,17 @@ pub(super) fn update_status(context: &Context<'_>, draft: &mut Draft<'_>) {
         .find(|next| current.can_transition_to(*next));
     draft.status.set_phase(next.unwrap_or(current));
     draft.group.started = matches!(goal, Goal::Run(_)) && (draft.group.started || health == Health::Ready);
+}
+
+fn label_dead_primary(draft: &mut Draft<'_>, dead_primary: Option<u64>) {
+    for id in draft.ids(|instance| instance.text == PRIMARY_DOWN && Some(instance.id) != dead_primary) {
+        draft.edit(id, |instance| instance.text.clear());
+    }
+    if let Some(id) = dead_primary
+        && draft.instances.get(&id).map(Instance::state) == Some(InstanceState::Ready)
+    {
+        draft.edit(id, |instance| PRIMARY_DOWN.clone_into(&mut instance.text));
+    }
 }
 
 /// Returns the target phase, and the intermediate phase to use if the target cannot be entered directly.

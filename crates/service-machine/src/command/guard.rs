@@ -38,6 +38,9 @@ pub struct Admit {
     /// Reports a disruption that has already happened. It is audited unless the incarnation holds a permit.
     #[prost(bool, tag = "4")]
     pub bypassed: bool,
+    /// Marks a switchover that it requests as an eviction's. Needs cluster version 16.
+    #[prost(bool, tag = "5")]
+    pub marks_switchover: bool,
 }
 
 /// See [`super::Change::RequestOverride`].

@@ -21,6 +21,7 @@ pub(crate) fn tone(instance: &v1::Instance) -> Tone {
     use v1::InstanceState as State;
     match instance.state() {
         State::InstanceFailed | State::InstanceLost => Tone::Bad,
+        _ if is_down(instance) => Tone::Bad,
         State::InstanceOffline => Tone::Neutral,
         State::InstanceNotReady | State::InstanceQuarantined => Tone::Warn,
         _ if instance.silent_ms != 0 => Tone::Warn,
@@ -30,8 +31,16 @@ pub(crate) fn tone(instance: &v1::Instance) -> Tone {
     }
 }
 
+/// Whether it is a dead primary whose record still says that it is ready.
+fn is_down(instance: &v1::Instance) -> bool {
+    instance.text == service_machine::PRIMARY_DOWN
+}
+
 /// The state of an instance in words. Its record keeps the last reported state while its host is unreachable.
 pub(crate) fn state(instance: &v1::Instance) -> String {
+    if is_down(instance) {
+        return "down".to_owned();
+    }
     let suffix = if instance.silent_ms == 0 {
         ""
     } else {

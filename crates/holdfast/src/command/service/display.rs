@@ -53,6 +53,9 @@ pub fn state(instance: &v1::Instance) -> Text {
     };
     let state = word(instance.state().as_str_name());
     match instance.state() {
+        InstanceReady if instance.text == service_machine::PRIMARY_DOWN => {
+            Text::styled("down", Severity::Bad)
+        }
         InstanceReady if instance.presumed_ready => {
             Text::styled(format!("{state} (host unreachable)"), Severity::Warn)
         }

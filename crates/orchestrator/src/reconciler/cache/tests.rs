@@ -199,6 +199,7 @@ impl Leader {
             incarnation: instance.incarnation,
             action: action::EVICT.to_owned(),
             bypassed: false,
+            marks_switchover: true,
         }));
     }
 }

@@ -11,6 +11,7 @@ use service_machine::guard::{Decision, Initiator, Target, action, class};
 use service_machine::record::SERVICE;
 use service_machine::{Change, Family, Group, Instance, Service as ServiceRecord, Version};
 use tonic::Status;
+use types::epoch::ClusterVersion;
 use types::limits::SERVICE_TEXT_BYTES;
 
 use crate::reconciler::wire::transcode;
@@ -18,6 +19,8 @@ use crate::service::write::is_not_found;
 use crate::service::{Service, refused, view};
 
 const KUBERNETES_PREFIX: &str = "kubernetes:";
+/// The first version at which all controllers know `Admit::marks_switchover`.
+const MARKS_SWITCHOVERS: ClusterVersion = ClusterVersion(16);
 
 fn invalid(text: String) -> ServerError {
     ServerError::Invalid { text }
@@ -191,6 +194,7 @@ pub(super) async fn admit(service: &Service, request: v1::AdmitRequest) -> Resul
         incarnation: request.incarnation,
         action: request.action,
         bypassed: request.bypassed,
+        marks_switchover: service.core.map().version() >= MARKS_SWITCHOVERS,
     };
     let call = auth::current()?;
     let decided = match service.space(&request.namespace, &request.name).await {

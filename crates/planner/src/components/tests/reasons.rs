@@ -1,9 +1,10 @@
-//! What the status says about a database that takes no writes.
+//! What the status says about a database that takes no writes, and the history about its changes of primary.
 
 use checker::database::Loss;
+use service_machine::command::{Change, Restart};
 use service_machine::group::RolePhase;
 use service_machine::workload::hook;
-use service_machine::{Health, InstanceState, ReasonKind};
+use service_machine::{Health, InstanceState, PRIMARY_DOWN, ReasonKind};
 
 use super::failover::assert_blocked;
 use super::world::{CUT, World};
@@ -25,8 +26,10 @@ fn dead_primary_that_cannot_be_replaced_is_named_and_does_not_count_as_ready() {
     let expected = format!("the primary {} is down", world.name(primary));
     assert!(reason(&world).contains(&expected), "{}", reason(&world));
     assert_eq!(world.records.service.status.health(), Health::NoneReady);
+    assert_eq!(world.instance(primary).text, PRIMARY_DOWN);
     world.heal();
     world.settle();
+    assert_eq!(world.instance(primary).text, "");
     assert_eq!(reason(&world), "");
 }
 
@@ -89,4 +92,34 @@ fn single_instance_that_has_lost_its_data_names_the_remedy() {
             && world.records.service.status.reason_kind() == ReasonKind::NoPrimary;
         assert_eq!(names_remedy, loss == Loss::Everything, "{}", reason(&world));
     }
+}
+
+fn last_change(world: &World) -> &str {
+    let changes = &world.group().replication.changes;
+    changes.last().map_or("", |change| &change.reason)
+}
+
+#[test]
+fn switchover_is_attributed_to_the_eviction_or_the_operator() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    assert!(!world.admit(world.primary()).allowed);
+    world.run_for(5000);
+    assert_eq!(last_change(&world), "switchover before the primary is evicted");
+    assert_eq!(world.switchover(shard(0), 0, false), None);
+    world.run_for(5000);
+    assert_eq!(last_change(&world), "switchover requested by an operator");
+}
+
+#[test]
+fn planned_restart_of_a_single_instance_is_not_recorded_as_a_crash() {
+    let mut world = World::running(&[database(1, 0, &[])]);
+    let [only] = world.members();
+    world.commit(Change::Restart(Restart { restarts: 1 }));
+    world.settle();
+    let change = last_change(&world);
+    assert!(change.contains("stopped as planned"), "{change}");
+    world.kill(only, Loss::Nothing);
+    world.run_for(8000);
+    let change = last_change(&world);
+    assert!(change.contains("process ended"), "{change}");
 }

@@ -180,7 +180,11 @@ impl World {
     pub fn switchover(&mut self, group: GroupId, to: u64, force: bool) -> Option<Refusal> {
         self.propose(Change::Switchover(Switchover {
             group,
-            request: SwitchoverRequest { to, force },
+            request: SwitchoverRequest {
+                to,
+                force,
+                for_eviction: false,
+            },
         }))
     }
 

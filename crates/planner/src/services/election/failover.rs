@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use service_machine::group::{Member, RolePhase};
 use service_machine::workload::{REPLICA, Roles, hook};
-use service_machine::{InstanceState, instance_name};
+use service_machine::{Cause, InstanceState, instance_name};
 
 use super::switchover::SWITCHOVER_RETRY_MS;
 use super::{choose, confirmed, live, members, probed, resumption};
@@ -41,6 +41,9 @@ pub(super) fn diagnose(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) 
     let Some(instance) = instance.filter(|instance| {
         instance.incarnation == replication.incarnation && !members::has_stopped(context, instance)
     }) else {
+        if instance.is_some_and(|instance| instance.cause() == Cause::Requested) {
+            return diagnosis.failed("the primary was stopped as planned");
+        }
         return diagnosis.failed("the primary's process ended");
     };
     if context.is_in_maintenance() && replication.phase() == RolePhase::Serving {

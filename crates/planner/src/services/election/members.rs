@@ -183,7 +183,7 @@ pub(super) fn update_members(context: &Context<'_>, draft: &mut Draft<'_>, roles
     {
         draft.blocked = Some(Reason::ReplacedMember {
             instance: instance_name(lost),
-            host: lost.host,
+            host: context.host_name(lost.host),
         });
     }
     if remaining.iter().any(|member| member.round == next_round) {

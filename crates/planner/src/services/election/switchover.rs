@@ -106,7 +106,12 @@ pub(super) fn take_switchover_request(context: &Context<'_>, draft: &mut Draft<'
         Some(candidate) if awaits_agent(context, draft, candidate) => return,
         Some(candidate) => {
             draft.group.switchover = None;
-            return begin_switchover(context, draft, candidate, "switchover requested by an operator");
+            let reason = if request.for_eviction {
+                "switchover before the primary is evicted"
+            } else {
+                "switchover requested by an operator"
+            };
+            return begin_switchover(context, draft, candidate, reason);
         }
         // The replicas need a moment to follow a new primary.
         None if !draft.has_elapsed(draft.group.replication.since_ms, CATCH_UP_TIMEOUT_MS) => return,

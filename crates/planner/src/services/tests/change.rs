@@ -8,7 +8,7 @@ use types::limits;
 
 use super::world::World;
 use crate::change::tests::{control, history, last_plan, outline, rules};
-use crate::change::{Proposal, dag, preview};
+use crate::change::{Proposal, dag_with_hosts, preview};
 
 const WAVES: [&str; 3] = ["1 instances", "50% instances", "approve rest"];
 
@@ -232,8 +232,8 @@ fn rebalance_moves_only_while_its_plan_runs() {
     world.settle();
     let all = world.records();
     assert_eq!(
-        outline(&dag(&all, &last_plan(&all))),
-        [format!("move instance 1 to host {host} []")]
+        outline(&dag_with_hosts(&all, &last_plan(&all), &|id| format!("h{id}"))),
+        [format!("move instance 1 to host h{host} []")]
     );
     assert_eq!(world.launches(), 6);
     world.commit(control(PlanControl::Resume));

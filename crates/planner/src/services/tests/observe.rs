@@ -166,6 +166,19 @@ fn timeouts_fire_exactly_at_deadline() {
 }
 
 #[test]
+fn container_with_only_the_health_check_of_its_image_has_the_default_deadline() {
+    let mut scene = single_instance(Starting);
+    scene.report(1, ProcessStatus::Running { ready: false });
+    let launch = &mut scene.spec().launch;
+    launch.probe = None;
+    launch.resolved_image = Some(Default::default());
+    scene.now_ms = NOW_MS + service_machine::defaults::READY_DEADLINE_MS - 1;
+    assert_eq!(scene.states()[0], Starting);
+    scene.now_ms += 1;
+    assert_eq!(scene.next()[0].cause(), Cause::Deadline);
+}
+
+#[test]
 fn next_pass_is_scheduled_at_earliest_deadline() {
     let mut scene = Scene::new(3);
     for ago_ms in [1000, 3000, 2000] {

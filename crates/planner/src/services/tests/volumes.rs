@@ -99,6 +99,7 @@ fn stateful_instance_waits_for_its_host() {
     let mut world = running(stateful(2));
     let before = attached(&world);
     let id = world.records().instances[0].id;
+    world.host(before[0].host).name = "west".to_owned();
     world.disconnect(before[0].host);
     world.settle_without(before[0].host);
     let all = world.records();
@@ -107,7 +108,10 @@ fn stateful_instance_waits_for_its_host() {
         (2, InstanceState::Lost)
     );
     assert!(
-        all.service.status.reason.contains("which has its volume"),
+        all.service
+            .status
+            .reason
+            .contains("host west, which has its volume"),
         "{all:?}"
     );
     // The host has rebooted.

@@ -73,7 +73,10 @@ impl Edit<'_, '_> {
                 group: Some(mut group),
                 ..
             }) if admission.starts_switchover => {
-                group.switchover = Some(SwitchoverRequest::default());
+                group.switchover = Some(SwitchoverRequest {
+                    for_eviction: request.marks_switchover,
+                    ..SwitchoverRequest::default()
+                });
                 self.put(group.id.key(), &group);
             }
             _ => {}

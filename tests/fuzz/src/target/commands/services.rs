@@ -193,6 +193,7 @@ fn commands() -> Vec<Command> {
             incarnation: 1,
             action: action::EVICT.to_owned(),
             bypassed: false,
+            marks_switchover: true,
         })
     };
     let control = |control: PlanControl| {

@@ -206,3 +206,19 @@ fn describe_shows_an_update_once() {
     );
     assert!(!text.contains("the update operation"), "{text}");
 }
+
+#[test]
+fn dead_primary_is_not_shown_as_ready() {
+    let primary = v1::Instance {
+        state: v1::InstanceState::InstanceReady.into(),
+        presumed_ready: true,
+        text: service_machine::PRIMARY_DOWN.to_owned(),
+        ..Default::default()
+    };
+    let view = v1::ServiceView {
+        instances: vec![primary],
+        ..Default::default()
+    };
+    let table = instances(&output(), &view, &ServiceSites::default(), &HostNames::default());
+    assert!(table.contains(" down ") && !table.contains("ready"), "{table}");
+}

@@ -39,6 +39,7 @@ impl World {
             incarnation: self.instance(instance).incarnation,
             action: action::EVICT.to_owned(),
             bypassed: false,
+            marks_switchover: true,
         });
         let command = machine::Command {
             slot: u32::from(SPACE.slot.0),

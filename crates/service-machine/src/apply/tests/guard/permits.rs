@@ -81,6 +81,7 @@ fn request(instance: u64, incarnation: u64, action: &str) -> Admit {
         incarnation,
         action: action.to_owned(),
         bypassed: false,
+        marks_switchover: false,
     }
 }
 
