@@ -50,6 +50,8 @@ const GRACE_MS: u64 = 7 * 86_400_000;
 pub(crate) struct CertificatesService {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) tracker: Arc<Tracker>,
+    /// See `JoinHostResponse.repository_directory`.
+    pub(crate) repository_directory: String,
 }
 
 /// The CA certificates in a join token.

@@ -90,8 +90,9 @@ impl Authorizer {
     }
 }
 
-/// Registers the gate, the `Access`, `Certificates` and `Audit` services and their tasks.
-pub fn register(registry: &mut Registry<'_>, config: &AuthConfig) -> Arc<Authorizer> {
+/// Registers the gate, the `Access`, `Certificates` and `Audit` services and their tasks. `repository` is the URL of the
+/// snapshot repository, which a joining controller must share.
+pub fn register(registry: &mut Registry<'_>, config: &AuthConfig, repository: &str) -> Arc<Authorizer> {
     let store = Arc::new(Store::new(registry.core.clone(), config.clone()));
     let audit = Arc::new(AuditLog::new(registry.core.clone()));
     let authorizer = Arc::new(Authorizer {
@@ -134,6 +135,7 @@ pub fn register(registry: &mut Registry<'_>, config: &AuthConfig) -> Arc<Authori
     let service = certificates::CertificatesService {
         authorizer: authorizer.clone(),
         tracker: tracker.clone(),
+        repository_directory: repository.strip_prefix("file://").unwrap_or_default().to_owned(),
     };
     registry.grpc(CertificatesServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.collector(move |core, page| tracker.collect(core, page));

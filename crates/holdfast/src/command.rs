@@ -90,7 +90,7 @@ pub fn run(args: Args) -> Result {
     match args.command {
         Command::Serve(args) => serve::run(&args),
         Command::Setup(args) => on_one_thread(setup::run(args, &global, output))?,
-        Command::Doctor(_) => on_one_thread(doctor::run(&output))?,
+        Command::Doctor(args) => on_one_thread(doctor::run(&args, &output))?,
         Command::Init(args) => init::run(&args, &output),
         Command::Dev(args) => on_one_thread(dev::run(args))?,
         Command::Config(args) => config::run(args, &output),
@@ -149,7 +149,8 @@ fn session_with_default(global: &Global, output: Output, timeout: std::time::Dur
         },
         ..Options::default()
     };
-    let connection = global.connection()?;
+    let mut connection = global.connection()?;
+    connection.follow_controllers(&crate::context::ContextFile::locate(), now_ms());
     Ok(Session {
         cluster: connection.client(options)?,
         uses_tls: connection.uses_tls(),

@@ -102,6 +102,7 @@ impl Global {
             key: self.client_key.clone().filter(|_| has("client_key")),
             token: None,
             token_file: self.token_file.clone().filter(|_| has("token_file")),
+            endpoints_checked_ms: None,
         }
     }
 

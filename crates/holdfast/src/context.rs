@@ -11,6 +11,7 @@
 //! ```
 
 mod bundle;
+mod following;
 
 pub use self::bundle::Bundle;
 use crate::config::variables;
@@ -46,6 +47,8 @@ pub struct Context {
     pub token: Option<String>,
     /// A file that holds one.
     pub token_file: Option<PathBuf>,
+    /// When the cluster was last asked for its controllers, in Unix time. `None` if a person has chosen the endpoints.
+    pub endpoints_checked_ms: Option<u64>,
 }
 
 impl Context {
@@ -56,12 +59,14 @@ impl Context {
             (None, None, None) => (lower.token, lower.token_file),
             _ => (self.token, self.token_file),
         };
+        let (endpoints, endpoints_checked_ms) = if self.endpoints.is_empty() {
+            (lower.endpoints, lower.endpoints_checked_ms)
+        } else {
+            (self.endpoints, self.endpoints_checked_ms)
+        };
         Context {
-            endpoints: if self.endpoints.is_empty() {
-                lower.endpoints
-            } else {
-                self.endpoints
-            },
+            endpoints,
+            endpoints_checked_ms,
             cacert: self.cacert.or(lower.cacert),
             cert: self.cert.or(lower.cert),
             key: self.key.or(lower.key),

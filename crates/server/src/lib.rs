@@ -20,7 +20,7 @@ fn register(
     repository: Option<backup::Store>,
 ) -> Option<Arc<Snapshotter>> {
     logsink::register_metrics(registry.metrics());
-    let authorizer = auth::register(registry, &config.auth);
+    let authorizer = auth::register(registry, &config.auth, &config.snapshots.repository);
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
     cluster::register(registry, &config.balancer, auth::may_see);

@@ -230,6 +230,29 @@ class HostTest(SetupTest):
         until("the cluster misses the controller", lambda: self.one.shell(remove))
         self.assert_fails(self.three, "holdfast doctor", "was removed from the cluster")
 
+    def test_joined_host_and_imported_context(self) -> None:
+        one, two = self.one.boot(), self.two.boot()
+        one.shell("holdfast setup --new --repository file:///srv/shared/joined")
+        laptop = "HOLDFAST_CONTEXTS=/root/laptop/contexts.toml holdfast"
+        one.shell(f"holdfast setup --admin ann | {laptop} context import prod")
+        join = one.invite()
+        two.shell("mount -t tmpfs none /srv/shared")
+        before = two.shell(FINGERPRINT)
+        self.assert_fails(two, join, "lacks the cluster's repository")
+        self.assertEqual(two.shell(FINGERPRINT), before)
+        two.shell(f"umount /srv/shared; {join}")
+        self.assertIn("10.0.0.2:2379", one.shell(f"{laptop} node list >/dev/null; {laptop} context show"))
+
+        two.shell("echo 'ARGS=\"--listen 127.0.0.1:8080\"' >/etc/holdfast/lb-web.env")
+        service = 'name = "web"\ncommand = ["sleep", "infinity"]\nports = { http = 0 }'
+        one.shell("cat >web.toml; holdfast service apply web.toml", service)
+        two.shell("systemctl start holdfast-lb@web")
+        cache = "test -s /var/lib/holdfast-lb/web/endpoints"
+        until("a controller accepts it", lambda: two.run(cache).returncode == 0)
+        one.shell("holdfast service delete web --yes")
+        two.shell("holdfast setup --leave")
+        self.assertNotEqual(two.run("systemctl is-active holdfast-lb@web").returncode, 0)
+
     def test_rejected_agent_is_no_success(self) -> None:
         self.one.boot().shell("holdfast setup --new")
         self.two.boot().shell(self.one.invite("--roles agent"))

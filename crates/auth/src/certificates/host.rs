@@ -186,6 +186,11 @@ impl CertificatesService {
             roles: token.host.unwrap_or_default().roles,
             ..Default::default()
         };
+        if response.roles.contains(&HostRole::Controller.to_string()) {
+            response
+                .repository_directory
+                .clone_from(&self.repository_directory);
+        }
         // Otherwise a token would let its holder scan the controller's network.
         if source.parse() == Ok(host.address) {
             response.blocked_ports = self.blocked_ports(host.address, &request.probe_ports).await;

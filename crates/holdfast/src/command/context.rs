@@ -58,7 +58,8 @@ are stored by their absolute paths, so they can be renewed in place.")]
 Examples:
   ssh root@10.0.0.1 holdfast setup --admin ann | holdfast context import prod
 
-The certificate and its key go to a directory with the context's name, beside the file of contexts.")]
+The certificate and its key go to a directory with the context's name, beside the file of contexts. The endpoints follow
+the cluster's controllers, until `holdfast context set --endpoints` replaces them.")]
     Import {
         /// Context name
         #[arg(value_parser = context_name)]

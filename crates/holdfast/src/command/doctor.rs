@@ -9,6 +9,8 @@ use crate::output::{Output, Severity, Text, cell, count};
 use crate::renewal;
 use auth::certificates::HostRole;
 use holdfast_client::v1;
+use spec::recipe::Recipe;
+use std::path::Path;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -18,13 +20,29 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 Examples:
   holdfast doctor
   holdfast doctor -o json
+  holdfast doctor --recipe ./my-recipe
 
 Run it as root. It changes nothing, and exits with status 1 if a check fails.")]
-pub struct Args {}
+pub struct Args {
+    /// Check for this recipe, a name or a directory, instead of all built-in ones; its prerequisites run as root. May be repeated
+    #[arg(long = "recipe", value_name = "RECIPE")]
+    recipes: Vec<String>,
+}
+
+impl Args {
+    fn recipes(&self) -> Result<Vec<Recipe>> {
+        if self.recipes.is_empty() {
+            return Ok(Recipe::built_in());
+        }
+        let find = |reference: &String| Recipe::find(reference, Some(Path::new("."))).map_err(Failure::usage);
+        self.recipes.iter().map(find).collect()
+    }
+}
 
 /// Runs the command.
-pub async fn run(output: &Output) -> Result {
+pub async fn run(args: &Args, output: &Output) -> Result {
     require_root()?;
+    let recipes = args.recipes()?;
     let host = Host::load_enrolled()?;
     let is_removed = host.stage == Stage::Running && is_controller_removed(&host).await.unwrap_or(false);
     let mut findings = vec![progress(&host, is_removed).await];
@@ -39,10 +57,10 @@ pub async fn run(output: &Output) -> Result {
     findings.extend(controllers(&host).await);
     findings.extend(cluster(&host).await);
     if host.has(HostRole::Lb) {
-        findings.extend(checks::recipe_ports());
+        findings.extend(checks::recipe_ports(&recipes));
     }
     if host.has(HostRole::Agent) {
-        findings.extend(checks::recipe_prerequisites());
+        findings.extend(checks::recipe_prerequisites(&recipes));
     }
     output.show(&serde_json::json!({ "checks": findings }), |output| {
         let row = |finding: &Finding| {
@@ -173,4 +191,28 @@ async fn cluster(host: &Host) -> Vec<Finding> {
         .is_empty()
         .then(|| Finding::new("cluster", Level::Ok, "healthy"));
     healthy.into_iter().chain(problems).chain(notices).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use spec::recipe::MANIFEST;
+
+    #[test]
+    fn prerequisites_of_a_recipe_in_a_directory_are_checked() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = Args {
+            recipes: vec![dir.path().display().to_string()],
+        };
+        assert!(args.recipes().is_err());
+        for (name, text) in Recipe::find("redis", None).unwrap().files {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let manifest = std::fs::read_to_string(dir.path().join(MANIFEST)).unwrap();
+        let manifest = manifest.replace("[prerequisites]", "[prerequisites]\n'a tape drive' = 'false'");
+        std::fs::write(dir.path().join(MANIFEST), manifest).unwrap();
+        let findings = checks::recipe_prerequisites(&args.recipes().unwrap());
+        assert_eq!(findings.len(), 1);
+        assert!(findings[0].text.contains("a tape drive"), "{findings:?}");
+    }
 }

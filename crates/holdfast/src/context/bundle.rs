@@ -58,6 +58,7 @@ impl Bundle {
                 cert: write("tls.crt", &self.cert)?,
                 key: write("tls.key", &self.key)?,
                 endpoints: self.endpoints,
+                endpoints_checked_ms: Some(0),
                 ..Context::default()
             };
             all.contexts.insert(name.to_owned(), context);

@@ -224,6 +224,22 @@ pub fn clock_and_version(controller: &str, cluster: &v1::ClusterContact, asked_m
     [clock, version]
 }
 
+/// Checks that the controller can write to a `file://` repository. Until its user exists, only that the directory does.
+pub fn repository_directory(path: &str) -> Option<Finding> {
+    let user = Layout::of(HostRole::Controller).user;
+    let text = if !Path::new(path).is_dir() {
+        format!("this host lacks the cluster's repository {path}; mount it, and repeat the command")
+    } else if system::run(system::command_as(user, "test").ok()?.args(["-w", path])).is_err() {
+        format!(
+            "the user {user} cannot write to the repository {path}; mount it, give {user} the same uid on all \
+             controllers, and repeat the command"
+        )
+    } else {
+        return None;
+    };
+    Some(Finding::new("repository", Level::Failed, text))
+}
+
 /// Measures the disk of a controller's data directory.
 pub fn fsync() -> Finding {
     let data_dir = Layout::of(HostRole::Controller).data_dir;
@@ -289,7 +305,7 @@ fn listener_ports(recipe: &Recipe) -> Option<Vec<u16>> {
 }
 
 /// Distributions start a database when they install it, and its port is then the one that a recipe listens on.
-pub fn recipe_ports() -> Vec<Finding> {
+pub fn recipe_ports(recipes: &[Recipe]) -> Vec<Finding> {
     let uid = system::user(Layout::of(HostRole::Lb).user)
         .ok()
         .map(|user| user.uid.as_raw());
@@ -300,8 +316,8 @@ pub fn recipe_ports() -> Vec<Finding> {
         .flat_map(|table| foreign_ports(table, uid))
         .collect();
     let mut findings = Vec::new();
-    for recipe in Recipe::built_in() {
-        for port in listener_ports(&recipe)
+    for recipe in recipes {
+        for port in listener_ports(recipe)
             .into_iter()
             .flatten()
             .filter(|port| taken.remove(port))
@@ -318,8 +334,8 @@ pub fn recipe_ports() -> Vec<Finding> {
 }
 
 /// Says which recipes can run on this host. Nobody needs all of them, so none fails.
-pub fn recipe_prerequisites() -> Vec<Finding> {
-    let check = |recipe: Recipe| {
+pub fn recipe_prerequisites(recipes: &[Recipe]) -> Vec<Finding> {
+    let check = |recipe: &Recipe| {
         let is_met = |script: &str| system::run(system::command("sh").args(["-c", script])).is_ok();
         let missing = recipe
             .manifest
@@ -336,7 +352,7 @@ pub fn recipe_prerequisites() -> Vec<Finding> {
             format!("{} needs {}", recipe.name, missing.join(" and ")),
         )
     };
-    Recipe::built_in().into_iter().map(check).collect()
+    recipes.iter().map(check).collect()
 }
 
 /// Checks that no other user can read the keys of a host.
@@ -405,5 +421,12 @@ mod tests {
         assert!(text().contains("journalctl"), "{}", text());
         std::fs::write(config.path(), "[snapshots]\nrepositry = 'file:///srv'\n").unwrap();
         assert!(text().contains("snapshots.repositry"), "{}", text());
+    }
+
+    #[test]
+    fn repository_that_is_not_mounted_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let finding = repository_directory(dir.path().join("missing").to_str().unwrap()).unwrap();
+        assert!(finding.level == Level::Failed && finding.text.contains("mount it"));
     }
 }

@@ -89,10 +89,6 @@ pub fn of(host: &Host) -> Vec<ConfigFile> {
             .map(|zone| format!(" {flag}{zone}"))
             .unwrap_or_default()
     };
-    let drop_in = |role, lines: &str| {
-        let path = format!("/etc/systemd/system/{}.d/setup.conf", system::unit(role));
-        system::has_systemd().then(|| ConfigFile::new(path, &format!("[Service]\n{lines}")))
-    };
     if host.has(HostRole::Controller) {
         files.push(ConfigFile::new(CONFIG, &controller_config(host)));
         files.push(controller_environment(host));
@@ -105,9 +101,6 @@ pub fn of(host: &Host) -> Vec<ConfigFile> {
             zone("--label zone=")
         );
         files.push(client_environment(host, HostRole::Agent, &arguments));
-        let lines = "User=root\nGroup=root\n# For limits under cgroup v2. Versions before 254 ignore it, with a warning.\n\
-                     DelegateSubgroup=holdfast-agent\n";
-        files.extend(drop_in(HostRole::Agent, lines));
     }
     if host.has(HostRole::Lb) {
         files.push(client_environment(
@@ -115,10 +108,37 @@ pub fn of(host: &Host) -> Vec<ConfigFile> {
             HostRole::Lb,
             zone("--zone ").trim_start(),
         ));
-        let user = Layout::of(HostRole::Lb).user;
-        files.extend(drop_in(HostRole::Lb, &format!("User={user}\nGroup={user}\n")));
+    }
+    if system::has_systemd() {
+        files.extend(host.roles.iter().flat_map(|role| drop_ins(*role)));
     }
     files
+}
+
+/// Returns the files that adapt the units of a role to its user and directories.
+fn drop_ins(role: HostRole) -> Vec<ConfigFile> {
+    let Layout { user, tls_dir, .. } = Layout::of(role);
+    let drop_in = |unit: &str, lines: &str| {
+        let path = format!("/etc/systemd/system/{unit}.d/setup.conf");
+        ConfigFile::new(path, &format!("[Service]\nUser={user}\nGroup={user}\n{lines}"))
+    };
+    match role {
+        HostRole::Controller => Vec::new(),
+        HostRole::Agent => vec![drop_in(
+            &system::unit(role),
+            "# For limits under cgroup v2. Versions before 254 ignore it, with a warning.\n\
+             DelegateSubgroup=holdfast-agent\n",
+        )],
+        HostRole::Lb => vec![
+            drop_in(&system::unit(role), ""),
+            drop_in(
+                "holdfast-lb@.service",
+                &format!(
+                    "# It shares and renews the certificate of holdfast-lb.\nReadWritePaths={tls_dir}\n"
+                ),
+            ),
+        ],
+    }
 }
 
 fn controller_environment(host: &Host) -> ConfigFile {
@@ -217,5 +237,19 @@ mod tests {
         let script = format!("{}printf %s \"$KEY\"", assignment("KEY", value));
         let output = system::command("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), value);
+    }
+
+    #[test]
+    fn balancer_of_one_service_can_read_and_renew_the_certificate() {
+        let files = drop_ins(HostRole::Lb);
+        let template = files
+            .iter()
+            .find(|file| file.path.contains("holdfast-lb@.service.d"));
+        for line in ["User=holdfast-lb", "ReadWritePaths=/var/lib/holdfast-lb-all/tls"] {
+            assert!(
+                template.unwrap().content.lines().any(|found| found == line),
+                "{line}"
+            );
+        }
     }
 }

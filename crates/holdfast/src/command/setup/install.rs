@@ -171,11 +171,7 @@ fn prepare_repository(host: &Host) -> Result {
     if host.joined.is_none() && !system::has_content(path) {
         system::create_directory(path, 0o700, user)?;
     }
-    system::run(system::command_as(user, "test")?.args(["-w", path])).map_err(|_| {
-        Failure::failed(format!("the user {user} cannot write to the repository {path}")).with_hint(format!(
-            "mount it, give {user} the same uid on all controllers, and repeat the command"
-        ))
-    })
+    plan::report(checks::repository_directory(path).as_slice())
 }
 
 /// Gives root the controller's certificate, which renews itself and works without a quorum.

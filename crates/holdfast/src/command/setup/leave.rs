@@ -185,6 +185,11 @@ async fn stop(host: &Host, role: HostRole) -> Result {
     }
     if system::has_systemd() {
         system::systemctl(&["disable", "--now", &system::unit(role)])?;
+        if role == HostRole::Lb {
+            // They share the certificate that is about to be revoked.
+            system::systemctl(&["disable", "holdfast-lb@.service"])?;
+            system::systemctl(&["stop", "holdfast-lb@*.service"])?;
+        }
     }
     let what = format!("you to stop the {role}");
     system::wait(&what, STOP_LIMIT, async || Ok(!system::is_running(role))).await?;

@@ -13,6 +13,7 @@ use crate::renewal::client_addresses;
 use auth::certificates::HostRole;
 use holdfast_client::v1;
 use nix::net::if_::InterfaceFlags;
+use spec::recipe::Recipe;
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -85,7 +86,7 @@ pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
     findings.extend(checks::units(&host));
     findings.extend(host.has(HostRole::Controller).then(checks::fsync));
     if host.has(HostRole::Lb) {
-        findings.extend(checks::recipe_ports());
+        findings.extend(checks::recipe_ports(&Recipe::built_in()));
     }
     report(&findings)?;
     Ok(Plan { host, invitation })
@@ -295,6 +296,9 @@ async fn plan_join(host: &mut Host, invitation: &Invitation, earlier: Option<&Ho
     findings.extend(blocked.into_iter().map(|port| checks::blocked_port(host, port)));
     findings.extend(checks::controller_ports(host, &cluster).await);
     findings.extend(check_place(host, &cluster));
+    if host.has(HostRole::Controller) && !offer.repository_directory.is_empty() {
+        findings.extend(checks::repository_directory(&offer.repository_directory));
+    }
     let others = cluster
         .controllers
         .iter()
