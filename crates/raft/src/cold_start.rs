@@ -66,6 +66,8 @@ pub(crate) struct VoteGuard {
     state: Mutex<State>,
     /// The end of the wait. `None` if it has no limit.
     deadline: Option<Instant>,
+    /// An entry that a leader has proved the replica to have forgotten. No wait overrides it.
+    forgotten: Mutex<LastLogId>,
 }
 
 enum State {
@@ -86,12 +88,24 @@ impl VoteGuard {
             ColdStart::Unclean { wait } => (waiting, Some(started_at + wait)),
             ColdStart::LostTail => (waiting, None),
         };
-        let state = Mutex::new(state);
-        VoteGuard { state, deadline }
+        VoteGuard {
+            state: Mutex::new(state),
+            deadline,
+            forgotten: Mutex::default(),
+        }
+    }
+
+    /// From now on, supports only candidates whose log reaches `forgotten`.
+    pub(crate) fn require(&self, forgotten: LastLogId) {
+        let mut required = self.forgotten.lock();
+        *required = forgotten.max(*required);
     }
 
     /// Whether the replica may vote for a candidate, possibly itself, whose log ends at `candidate`.
     pub(crate) fn allows(&self, candidate: LastLogId) -> bool {
+        if candidate < *self.forgotten.lock() {
+            return false;
+        }
         match *self.state.lock() {
             State::Confirmed => true,
             State::Floor(floor) if candidate >= floor => true,

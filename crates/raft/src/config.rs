@@ -133,7 +133,7 @@ pub(crate) fn group_config(partition: PartitionId, timing: Timing) -> Result<Arc
         enable_pre_vote: Some(true),
         // `ticks` triggers the heartbeats of all groups together.
         enable_tick: false,
-        // A follower whose disk was rolled back gets its entries again. Meanwhile `cold_start` withholds its vote.
+        // A follower whose disk was rolled back gets its entries again until it is replaced: see `record_reversion`.
         allow_log_reversion: Some(true),
         enable_leader_restore: Some(false),
         ..Default::default()

@@ -278,6 +278,7 @@ pub fn append_request_to_proto(request: &AppendRequest) -> peer::AppendRequest {
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
         entries: request.entries.iter().map(entry_to_proto).collect(),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
+        is_prev_acknowledged: false,
     }
 }
 

@@ -135,6 +135,12 @@ impl Registry for Groups {
         }
     }
 
+    fn record_reversion(&self, partition: PartitionId, replica: ReplicaId, forgotten: LogId) {
+        if let Some(open) = self.member(partition, replica) {
+            open.group().record_reversion(forgotten);
+        }
+    }
+
     fn may_support(&self, partition: PartitionId, replica: ReplicaId, candidate: LastLogId) -> bool {
         self.member(partition, replica)
             .is_some_and(|open| open.group().vote_guard.allows(candidate))

@@ -22,7 +22,7 @@ use crate::convert;
 use crate::disk_latency::DiskLatencyMonitor;
 use crate::state_machine::ApplyProgress;
 use crate::storage_errors::StorageErrorHandler;
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, LogId, Payload, TypeConfig, Vote};
 
 /// The log of one replica. Clones share it and serve as log readers.
 #[derive(Clone)]
@@ -84,6 +84,20 @@ impl ReplicaLog {
         // `read` has already reported any error to the storage error handler.
         let entries = self.read(index, index.saturating_add(1), 1).ok()?;
         entries.first().map(|entry| entry.log_id)
+    }
+
+    /// The cluster's time in the last entry that has one. Elections and membership changes log none.
+    pub(crate) fn last_time_ms(&self) -> Option<u64> {
+        let last = self.store.state(self.replica).ok()?.last?.index;
+        let entries = (0..=last)
+            .rev()
+            .map_while(|index| self.read(index, index + 1, 1).ok()?.pop());
+        let mut batches = entries.filter_map(|entry| match entry.payload {
+            Payload::Normal(data) => Some(data.0),
+            _ => None,
+        });
+        let batch: machine::Batch = convert::decode("batch", batches.next()?).ok()?;
+        Some(batch.wall_ms)
     }
 
     pub(crate) fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {

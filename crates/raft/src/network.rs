@@ -118,6 +118,8 @@ pub trait Registry: Send + Sync + 'static {
     }
     /// Takes the replica out of service, because it has committed an entry that its leader lacks.
     fn record_fork(&self, _partition: PartitionId, _replica: ReplicaId, _description: String) {}
+    /// Records that the replica's log lacks `forgotten`, which it has acknowledged.
+    fn record_reversion(&self, _partition: PartitionId, _replica: ReplicaId, _forgotten: LogId) {}
     /// Whether the replica may vote for a candidate whose log ends at `candidate`.
     fn may_support(&self, _partition: PartitionId, _replica: ReplicaId, _candidate: LastLogId) -> bool {
         true

@@ -247,6 +247,7 @@ impl Node {
         };
         let network = self.network.factory(partition, errors.clone());
         let followers = network.followers();
+        self.clock().resume(log.last_time_ms().unwrap_or(0));
         let vote_guard = VoteGuard::new(self.config.cold_start, self.started_at);
         let mut config = group_config(partition, timing)?;
         Arc::make_mut(&mut config).enable_elect = vote_guard.is_confirmed();
@@ -258,6 +259,7 @@ impl Node {
         raft.with_raft_state(|_| ())
             .await
             .map_err(|error| not_started(error.to_string()))?;
+        followers.set_metrics(raft.metrics());
         progress.serve();
         Ok(Group {
             partition,

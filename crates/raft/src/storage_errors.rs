@@ -61,7 +61,8 @@ impl StorageErrorHandler {
         })
     }
 
-    fn record_corruption(&self, text: impl FnOnce() -> String) {
+    /// Marks the replica for replacement.
+    pub(crate) fn record_corruption(&self, text: impl FnOnce() -> String) {
         self.corruption.get_or_init(text);
     }
 

@@ -96,7 +96,10 @@ impl GroupClient {
     /// Encodes an append that is about to be sent.
     pub(super) fn encode_append(&self, request: &AppendRequest) -> Bytes {
         self.followers.announce_commit(request.leader_commit);
-        convert::encode(&convert::append_request_to_proto(request))
+        convert::encode(&peer::AppendRequest {
+            is_prev_acknowledged: self.followers.has_acknowledged_prev(self.target, request),
+            ..convert::append_request_to_proto(request)
+        })
     }
 
     /// Sends an empty append that gets no response. If it is lost, the next heartbeat has the commit index too.

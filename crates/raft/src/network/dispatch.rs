@@ -151,6 +151,7 @@ async fn append(
 ) -> Result<Bytes, Status> {
     let received_at = Instant::now();
     let request: peer::AppendRequest = convert::decode("append request", frame.body)?;
+    let is_prev_acknowledged = request.is_prev_acknowledged;
     let request = convert::append_request_from_proto(request)?;
     let committed = registry.committed(at.0, at.1);
     if committed.is_some_and(|committed| fork::contradiction(&request, committed).is_some())
@@ -171,10 +172,14 @@ async fn append(
             &AppendResponse::Success,
         )));
     }
-    let last = last_log_id(&request);
+    let (prev, last) = (request.prev_log_id, last_log_id(&request));
     let response = AppendResponse::new(raft.append_entries(request).await.map_err(stopped)?, last);
-    if matches!(response, AppendResponse::Success) {
-        registry.record_leader_contact(at.0, at.1, received_at);
+    match (&response, prev) {
+        (AppendResponse::Success, _) => registry.record_leader_contact(at.0, at.1, received_at),
+        (AppendResponse::Conflict(_), Some(prev)) if is_prev_acknowledged => {
+            registry.record_reversion(at.0, at.1, prev)
+        }
+        _ => {}
     }
     Ok(convert::encode(&convert::append_response_to_proto(&response)))
 }

@@ -7,14 +7,17 @@
 //! Invariant: once a commit may depend on the delayed follower, batching stops at the next check.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use types::{NodeId, PartitionId, ReplicaId};
 
-use crate::types::LogId;
+use crate::types::{AppendRequest, LogId, TypeConfig};
 
 /// A follower that has not acknowledged within this time may be delaying a commit.
 const PROMPT_ACK_LATENCY: Duration = Duration::from_millis(2);
@@ -37,7 +40,11 @@ pub(crate) struct Followers {
     own: ReplicaId,
     members: Mutex<Members>,
     announced_commit: Mutex<Option<LogId>>,
+    /// Set once the group runs.
+    metrics: OnceLock<Metrics>,
 }
+
+type Metrics = WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 
 #[derive(Default)]
 struct Members {
@@ -71,7 +78,25 @@ impl Followers {
             own,
             members: Mutex::default(),
             announced_commit: Mutex::default(),
+            metrics: OnceLock::new(),
         }
+    }
+
+    pub(crate) fn set_metrics(&self, metrics: Metrics) {
+        self.metrics.get_or_init(|| metrics);
+    }
+
+    /// Whether `follower` has acknowledged the entry that precedes a request's entries to the request's leader.
+    pub(super) fn has_acknowledged_prev(&self, follower: ReplicaId, request: &AppendRequest) -> bool {
+        let Some(metrics) = self.metrics.get() else {
+            return false;
+        };
+        let metrics = metrics.borrow_watched();
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|all| *all.get(&follower.0)?);
+        metrics.vote == request.vote && request.prev_log_id <= matched
     }
 
     /// The last entry that a follower may have been informed is committed. openraft can send that before it

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::Instant;
 
 use super::{Group, Replica};
 use crate::cold_start::{VoteWait, WITNESS_TIME};
 use crate::network::last_logs::{self, LastLogId, LogEnd};
+use crate::ticks;
+use crate::types::LogId;
 
 impl Group {
     pub(crate) fn last_log(&self) -> LastLogId {
@@ -14,8 +17,18 @@ impl Group {
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        self.errors.fork().is_none()
-            && (self.vote_guard.is_confirmed() || self.vote_guard.allows(self.last_log()))
+        self.errors.fork().is_none() && self.vote_guard.allows(self.last_log())
+    }
+
+    /// Handles the proof that the disk has lost an acknowledged entry. It may have lost votes too, which no leader can
+    /// send again, so the replica is replaced under a new id.
+    pub(crate) fn record_reversion(&self, forgotten: LogId) {
+        self.vote_guard.require(last_logs::comparable(Some(forgotten)));
+        self.errors.record_corruption(|| {
+            let index = forgotten.index;
+            format!("its log lacks entry {index}, which it has acknowledged: the disk was rolled back or has lost a write")
+        });
+        ticks::update_election_timer(self, Instant::now());
     }
 
     /// What the replica tells a peer about the end of its log.

@@ -147,3 +147,25 @@ async fn a_fork_after_the_wait_is_found_and_never_read() {
         assert!(forked.is_quarantined() && leader.is_leader());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_whose_log_has_gone_back_is_reported_for_replacement() {
+    for is_rolled_back in [false, true] {
+        let mut cluster = Cluster::new(3).await;
+        cluster.form(&[1, 2, 3]).await;
+        cluster.put("first", "1").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let earlier = log_of(&cluster, 2).state(replica_of(2)).unwrap();
+        cluster.put("acknowledged", "1").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        cluster.kill(2).await;
+        if is_rolled_back {
+            roll_back(&cluster, 2, earlier);
+        }
+        cluster.put("missed", "1").await.unwrap();
+        reopen(&mut cluster, 2).await;
+        assert_all_have_it(&cluster).await;
+        let reported = cluster.replica(2).status().corruption;
+        assert_eq!(reported.is_some(), is_rolled_back, "{reported:?}");
+    }
+}

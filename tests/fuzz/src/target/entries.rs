@@ -131,6 +131,7 @@ pub fn append_request() -> peer::AppendRequest {
         prev_log_id: log_id(5),
         entries: entries.collect(),
         leader_commit: log_id(6),
+        is_prev_acknowledged: true,
     }
 }
 
