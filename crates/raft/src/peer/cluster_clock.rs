@@ -7,6 +7,9 @@
 //! That alone would let one wrong clock push the whole cluster years ahead. A node therefore uses the majority's wall
 //! clock if its own is more than [`CLOCK_SKEW_MS`] from that. Two accepted clocks can differ by twice as much, and it
 //! adopts no time that is further ahead. The time goes back only if the clock that it relies on does, by more than that.
+//!
+//! If no majority agrees, the nodes must still follow one clock, or their logs could not be cut consistently. They take
+//! the earliest that is not behind the last time known to have passed, which is in their logs after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,8 +50,10 @@ struct State {
     peers: BTreeMap<NodeId, Reading>,
     /// The local offset at the last vote.
     own_offset_ms: i64,
-    /// The majority's offset, if it contradicts the local one.
-    majority_offset_ms: Option<i64>,
+    /// The offset that is followed instead of the local one, if any.
+    followed_offset_ms: Option<i64>,
+    /// The last time that several clocks agreed on, or else the latest one in the local logs.
+    passed_ms: u64,
     /// How many clocks formed the majority at the last vote, or 0 if there was none.
     agreeing: usize,
     next_vote_ms: u64,
@@ -76,11 +81,19 @@ impl State {
         if monotonic_ms >= self.next_vote_ms || has_jumped {
             self.vote(own_ms, monotonic_ms);
         }
-        let trusted_ms = monotonic_ms.saturating_add_signed(self.majority_offset_ms.unwrap_or(own_ms));
+        let trusted_ms = monotonic_ms.saturating_add_signed(self.followed_offset_ms.unwrap_or(own_ms));
         if self.highest_ms < trusted_ms || self.highest_ms - trusted_ms > 2 * CLOCK_SKEW_MS {
             self.highest_ms = trusted_ms;
         }
         trusted_ms
+    }
+
+    /// Raises the time to `time_ms`, unless that is further ahead than an accepted clock can be.
+    fn adopt(&mut self, time_ms: u64, wall_ms: u64, monotonic_ms: u64) {
+        let trusted_ms = self.advance(wall_ms, monotonic_ms);
+        if time_ms <= trusted_ms.saturating_add(2 * CLOCK_SKEW_MS) {
+            self.highest_ms = self.highest_ms.max(time_ms);
+        }
     }
 
     fn vote(&mut self, own_ms: i64, monotonic_ms: u64) {
@@ -95,7 +108,19 @@ impl State {
         let is_majority = 2 * agreeing > offsets.len();
         self.agreeing = if is_majority { agreeing } else { 0 };
         let is_own_trusted = agrees(&own_ms) || injected_bug::is_enabled(InjectedBug::WrongClockTrusted);
-        self.majority_offset_ms = (is_majority && !is_own_trusted).then_some(median_ms);
+        let wall_ms = |offset_ms: i64| monotonic_ms.saturating_add_signed(offset_ms);
+        if self.agreeing > 1 {
+            self.passed_ms = wall_ms(median_ms);
+        }
+        self.followed_offset_ms = if is_majority {
+            (!is_own_trusted).then_some(median_ms)
+        } else {
+            let earliest_ms = self.passed_ms.saturating_sub(2 * CLOCK_SKEW_MS);
+            let plausible = offsets
+                .iter()
+                .find(|offset_ms| wall_ms(**offset_ms) >= earliest_ms);
+            plausible.or(offsets.last()).copied()
+        };
         self.own_offset_ms = own_ms;
         self.next_vote_ms = monotonic_ms + VOTE_INTERVAL_MS;
     }
@@ -112,6 +137,16 @@ impl ClusterClock {
     /// The current time.
     pub fn now_ms(&self) -> u64 {
         self.read(self.local.wall_ms())
+    }
+
+    /// Continues after `stamp_ms`, the last time in a local log, so that a restart repeats no time.
+    pub(crate) fn resume(&self, stamp_ms: u64) {
+        let mut state = self.state.lock();
+        if state.agreeing <= 1 {
+            state.passed_ms = state.passed_ms.max(stamp_ms);
+            state.next_vote_ms = 0;
+        }
+        state.adopt(stamp_ms, self.local.wall_ms(), self.local.now_ms());
     }
 
     /// The current time, with the evidence that it is right.
@@ -168,10 +203,7 @@ impl ClusterClock {
         if state.peers.insert(from, reading).is_none() {
             state.next_vote_ms = 0;
         }
-        let trusted_ms = state.advance(self.local.wall_ms(), monotonic_ms);
-        if message.time_ms <= trusted_ms.saturating_add(2 * CLOCK_SKEW_MS) {
-            state.highest_ms = state.highest_ms.max(message.time_ms);
-        }
+        state.adopt(message.time_ms, self.local.wall_ms(), monotonic_ms);
     }
 }
 
@@ -199,7 +231,13 @@ mod tests {
 
     /// The times of nodes with these wall clocks, after all have exchanged messages.
     fn times<const N: usize>(walls_ms: [u64; N]) -> [u64; N] {
+        times_after(0, walls_ms)
+    }
+
+    /// The same for nodes whose logs end at `stamp_ms`.
+    fn times_after<const N: usize>(stamp_ms: u64, walls_ms: [u64; N]) -> [u64; N] {
         let clocks = walls_ms.map(|wall_ms| ClusterClock::new(Arc::new(Wall(wall_ms.into()))));
+        clocks.iter().for_each(|clock| clock.resume(stamp_ms));
         for _ in 0..2 {
             for (id, sender) in (1..).zip(&clocks) {
                 let others = clocks.iter().filter(|other| !std::ptr::eq(*other, sender));
@@ -218,7 +256,21 @@ mod tests {
         );
         assert_eq!(times([NOW_MS + YEAR_MS, NOW_MS, NOW_MS]), [NOW_MS; 3]);
         assert_eq!(times([NOW_MS, NOW_MS, 5]), [NOW_MS; 3]);
-        assert_eq!(times([NOW_MS, NOW_MS + YEAR_MS]), [NOW_MS, NOW_MS + YEAR_MS]);
+    }
+
+    #[test]
+    fn clocks_without_a_majority_follow_the_earliest_that_the_logs_allow() {
+        let [past_ms, future_ms] = [NOW_MS - YEAR_MS, NOW_MS + YEAR_MS];
+        assert_eq!(times_after(NOW_MS, [NOW_MS, future_ms]), [NOW_MS; 2]);
+        assert_eq!(times_after(NOW_MS, [past_ms, NOW_MS]), [NOW_MS; 2]);
+        assert_eq!(times_after(NOW_MS, [past_ms, future_ms, NOW_MS]), [NOW_MS; 3]);
+        assert_eq!(times_after(future_ms, [past_ms, NOW_MS]), [NOW_MS; 2]);
+    }
+
+    #[test]
+    fn a_restart_after_a_small_step_back_repeats_no_time() {
+        assert_eq!(times_after(NOW_MS, [NOW_MS - 20_000; 3]), [NOW_MS; 3]);
+        assert_eq!(times_after(NOW_MS + YEAR_MS, [NOW_MS; 3]), [NOW_MS; 3]);
     }
 
     #[test]
