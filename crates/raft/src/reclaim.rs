@@ -7,7 +7,7 @@
 //! 1. No history compaction is pending and the write rate is low. Otherwise RocksDB compacts by itself.
 //! 2. A large enough fraction of the files is garbage, which bounds write amplification regardless of the
 //!    size of the state. The threshold is lower when disk space is short.
-//! 3. The disk has space for the rewritten files while the old ones still exist.
+//! 3. The last attempt has not just run out of space. The store takes only the steps that fit.
 //!
 //! A node compacts one replica at a time, concurrently with writes. Compaction flushes more than
 //! [`crate::purge`] knows about, which is harmless.
@@ -31,6 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged state that is too small to compact is skipped in all but one of this many checks. It can still grow,
 /// by a flush.
 const CHECKS_PER_FULL_CHECK: u32 = 10;
+/// After a compaction that lacked the space to finish, this many checks start no other.
+const CHECKS_BEFORE_RETRY: u32 = 10;
 /// A state is compacted once its garbage reaches its size divided by this number.
 const GARBAGE_DIVISOR: u64 = 4;
 /// The divisor that applies when disk space is low.
@@ -47,6 +49,8 @@ pub(crate) struct SpaceUsage {
     removed_bytes: u64,
     /// Whether a history compaction, or the removal of slots that have moved away, has steps left.
     compaction_pending: bool,
+    /// See [`CHECKS_BEFORE_RETRY`].
+    postponed_checks: u32,
 }
 
 impl SpaceUsage {
@@ -74,6 +78,7 @@ impl SpaceUsage {
         let deleted_bytes = before.stored_bytes.saturating_sub(self.stored_bytes);
         SpaceUsage {
             removed_bytes: before.removed_bytes + deleted_bytes,
+            postponed_checks: before.postponed_checks,
             ..self
         }
     }
@@ -109,8 +114,7 @@ impl DiskSpace {
         } else {
             (RECLAIM_BYTES, GARBAGE_DIVISOR)
         };
-        // The rewritten files may use at most half of the free space.
-        waste_bytes >= min_bytes.max(size_bytes / part) && size_bytes - waste_bytes <= self.free_bytes / 2
+        waste_bytes >= min_bytes.max(size_bytes / part)
     }
 }
 
@@ -197,21 +201,29 @@ fn reclaim_replica(
     // Use a point-in-time view: releasing one makes RocksDB look for data that no reader needs any more.
     let mut usage = SpaceUsage::read(&*replica.view(), before)?;
     let disk = DiskSpace {
-        // If the free space is unknown, assume none, so that nothing is rewritten.
         free_bytes: stores.free_bytes().unwrap_or(0),
         reserve_bytes,
     };
-    let should_compact =
-        usage.is_idle(before) && disk.should_compact(size_bytes, usage.waste_bytes(size_bytes));
+    usage.postponed_checks = usage.postponed_checks.saturating_sub(1);
+    let removed_bytes = usage.removed_bytes;
+    let should_compact = usage.postponed_checks == 0
+        && usage.is_idle(before)
+        && disk.should_compact(size_bytes, usage.waste_bytes(size_bytes));
     if should_compact {
         usage.removed_bytes = 0;
     }
     // Store this before compacting: a snapshot installed in the meantime resets the accounting.
     *group.progress.space_usage.lock() = Some(usage);
-    if should_compact {
-        group.store.reclaim(&|| !group.progress.is_stopped());
+    if !should_compact {
+        return Ok(());
+    }
+    if group.store.reclaim(&|| !group.progress.is_stopped()) {
         let after_bytes = group.store.size_bytes();
         tracing::info!(partition = %group.partition, size_bytes, after_bytes, "reclaimed disk space of deleted records");
+    } else if let Some(usage) = &mut *group.progress.space_usage.lock() {
+        tracing::warn!(partition = %group.partition, disk.free_bytes, "too little free space to reclaim all deleted records; will retry");
+        usage.removed_bytes = removed_bytes;
+        usage.postponed_checks = CHECKS_BEFORE_RETRY;
     }
     Ok(())
 }
@@ -231,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn compacts_only_with_enough_garbage_and_free_space() {
+    fn compacts_only_with_enough_garbage() {
         // Sizes are in MiB, with a compression ratio of two.
         for (free, held, removed, expected) in [
             (10_000, 0, 0, false),
@@ -239,15 +251,14 @@ mod tests {
             (10_000, 0, 32, true),
             (10_000, 301, 99, false),
             (10_000, 300, 100, true),
-            (601, 600, 400, true),
-            (599, 600, 400, false),
+            (599, 600, 400, true),
             // Disk space is low.
             (384, 376, 24, false),
             (383, 376, 24, false),
             (383, 375, 25, true),
             (383, 1, 1, false),
             (383, 1, 2, true),
-            (383, 384, 384, false),
+            (383, 384, 384, true),
         ] {
             let disk = DiskSpace {
                 free_bytes: free * MIB,

@@ -245,8 +245,11 @@ pub trait PartitionStore: Send + Sync + 'static {
         0
     }
     /// Frees the disk space of deleted records that no reader still needs. Blocks while files are compacted,
-    /// and stops early once `should_continue` returns false. Commits are not blocked.
-    fn reclaim(&self, _should_continue: &dyn Fn() -> bool) {}
+    /// and stops early once `should_continue` returns false. Commits are not blocked. Returns false if the disk had too
+    /// little free space to finish.
+    fn reclaim(&self, _should_continue: &dyn Fn() -> bool) -> bool {
+        true
+    }
 }
 
 /// The partition stores of all replicas on a node.

@@ -125,9 +125,10 @@ impl PartitionStore for Counted<dyn PartitionStore> {
         self.counters.removed_bytes.load(Ordering::SeqCst)
     }
 
-    fn reclaim(&self, should_continue: &dyn Fn() -> bool) {
+    fn reclaim(&self, should_continue: &dyn Fn() -> bool) -> bool {
         assert!(should_continue(), "the replica is not stopped");
         self.counters.reclaims.fetch_add(1, Ordering::SeqCst);
+        true
     }
 }
 

@@ -54,11 +54,22 @@ pub(super) fn configure(db: &mut rocksdb::Options, is_enabled: bool, cache: &Cac
     db.set_blob_cache(cache);
 }
 
+/// The most that one compaction of the garbage collection moves.
+pub(super) fn collected_bytes(database: &Database) -> u64 {
+    let live_bytes = |family: Family<'_>| family.blob_bytes().saturating_sub(family.garbage_bytes());
+    database
+        .families()
+        .map(live_bytes)
+        .sum::<u64>()
+        .min(COLLECTED_FILES * BLOB_FILE_BYTES)
+}
+
 /// The value separation state of one database.
 pub(super) struct Blobs {
     is_allowed: AtomicBool,
     is_needed: AtomicBool,
     is_enabled: AtomicBool,
+    is_collection_suspended: AtomicBool,
     /// One for each column family.
     collectors: Mutex<[Collector; 2]>,
 }
@@ -93,10 +104,14 @@ impl Collector {
         }
     }
 
-    fn update(&mut self, family: &Family<'_>, is_idle: bool) {
+    fn update(&mut self, family: &Family<'_>, is_idle: bool, is_suspended: bool) {
         self.is_idle |= is_idle;
         let files = family.number("rocksdb.num-blob-files");
-        let next = self.next(files, family.blob_bytes(), family.garbage_bytes());
+        let next = if is_suspended {
+            Collector::default()
+        } else {
+            self.next(files, family.blob_bytes(), family.garbage_bytes())
+        };
         if next.files != self.files {
             // RocksDB rounds the number of files down.
             let cutoff = ((COLLECTED_FILES as f64 + 0.5) / files.max(1) as f64).min(1.0);
@@ -119,6 +134,7 @@ impl Blobs {
             is_allowed: AtomicBool::new(false),
             is_needed: AtomicBool::new(is_enabled),
             is_enabled: AtomicBool::new(is_enabled),
+            is_collection_suspended: AtomicBool::new(false),
             collectors: Mutex::default(),
         }
     }
@@ -137,19 +153,29 @@ impl Blobs {
         }
     }
 
+    /// Runs `work` with the garbage collection off, so that its compactions move no values.
+    pub(super) fn without_collection<T>(&self, database: &Database, work: impl FnOnce() -> T) -> T {
+        self.is_collection_suspended.store(true, Ordering::Relaxed);
+        self.maintain(database, false);
+        let result = work();
+        self.is_collection_suspended.store(false, Ordering::Relaxed);
+        result
+    }
+
     /// Enables blob files, and starts or stops garbage collection. `is_idle` lowers its threshold until that is
     /// reached. Changing an option syncs a file, so a commit must not do it, and most partitions never need it.
     pub(super) fn maintain(&self, database: &Database, is_idle: bool) {
         let [current, history] = &mut *self.collectors.lock();
+        let is_suspended = self.is_collection_suspended.load(Ordering::Relaxed);
         if let Some(family) = database.history() {
-            history.update(&family, is_idle);
+            history.update(&family, is_idle, is_suspended);
         }
         if self.is_needed.load(Ordering::Relaxed) {
             let family = database.current();
             if !self.is_enabled.swap(true, Ordering::Relaxed) {
                 family.set_options(&[("enable_blob_files", "true")]);
             }
-            current.update(&family, is_idle);
+            current.update(&family, is_idle, is_suspended);
         }
     }
 }

@@ -204,14 +204,25 @@ impl Generation {
         self.blobs.maintain(&self.database, false);
     }
 
-    /// Frees the space of deleted records.
-    pub(super) fn reclaim(&self, should_continue: &dyn Fn() -> bool) {
-        if self.database.flush().is_ok() {
-            self.database
-                .families()
-                .for_each(|family| reclaim::compact_family(&family, should_continue));
+    /// Frees the space of deleted records. Returns false if there is too little space to do all of that.
+    pub(super) fn reclaim(&self, bounds: &reclaim::Bounds<'_>) -> bool {
+        let families = || self.database.families();
+        let unflushed_bytes: u64 = families()
+            .map(|family| family.number("rocksdb.cur-size-all-mem-tables"))
+            .sum();
+        if unflushed_bytes > (bounds.free_bytes)() / 2 || self.database.flush().is_err() {
+            return false;
         }
-        self.blobs.maintain(&self.database, true);
+        let mut is_complete = true;
+        for family in families() {
+            if !reclaim::compact_family(&family, bounds) {
+                let compact = || reclaim::compact_family_in_small_steps(&family, bounds);
+                is_complete &= self.blobs.without_collection(&self.database, compact);
+            }
+        }
+        let may_collect = blobs::collected_bytes(&self.database) <= (bounds.free_bytes)() / 4 * 3;
+        self.blobs.maintain(&self.database, may_collect);
+        is_complete && may_collect
     }
 
     /// A view in which each read sees the latest commit.

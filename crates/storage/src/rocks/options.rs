@@ -49,6 +49,9 @@ pub(super) const L0_COMPACTION_TRIGGER: i32 = 16;
 /// The same for its history. Those tables hold only keys, and a compaction is what finds the dead values.
 const HISTORY_COMPACTION_TRIGGER: i32 = 8;
 
+/// The size of level 0 that triggers a compaction of a partition, and the target size of the level that receives it.
+pub(super) const STATE_LEVEL_BASE_BYTES: u64 = 128 << 20;
+
 /// Number of old versions of a record that a scan steps over before it seeks past them. A seek searches every level-0
 /// table, and each of those may hold a version of a frequently written record, so RocksDB's default of 8 is too low.
 const MAX_VERSIONS_BEFORE_SEEK: u64 = 2 * L0_COMPACTION_TRIGGER as u64;
@@ -243,7 +246,7 @@ impl PartitionResources {
         db.set_write_buffer_size(self.options.state_buffer_bytes);
         db.set_max_write_buffer_number(3);
         db.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
-        db.set_max_bytes_for_level_base(128 << 20);
+        db.set_max_bytes_for_level_base(STATE_LEVEL_BASE_BYTES);
         db.set_level_zero_slowdown_writes_trigger(28);
         db.set_max_sequential_skip_in_iterations(MAX_VERSIONS_BEFORE_SEEK);
         db.set_arena_block_size(64 << 10);

@@ -185,7 +185,13 @@ impl PartitionStore for RocksStore {
             .sum()
     }
 
-    fn reclaim(&self, go_on: &dyn Fn() -> bool) {
-        self.current().reclaim(go_on);
+    fn reclaim(&self, should_continue: &dyn Fn() -> bool) -> bool {
+        let generation = self.current();
+        // If the free space is unknown, nothing is rewritten.
+        let free_bytes = &|| super::files::free_bytes(&generation.database.dir).unwrap_or(0);
+        generation.reclaim(&reclaim::Bounds {
+            should_continue,
+            free_bytes,
+        })
     }
 }

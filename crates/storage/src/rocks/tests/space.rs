@@ -9,7 +9,7 @@ use super::*;
 use crate::lock::DirLock;
 use crate::rocks::generation::Generation;
 use crate::rocks::options::PartitionResources;
-use crate::rocks::reclaim::{compact, compact_family, size_bytes};
+use crate::rocks::reclaim::{Bounds, compact, compact_family, size_bytes};
 
 const VALUES: u64 = 320;
 const VALUE_BYTES: usize = 128 << 10;
@@ -145,8 +145,76 @@ fn reading_does_not_rewrite_the_first_table() {
         tables()
     };
     assert_eq!(tables_after_a_read(), flushed);
-    compact_family(&generation.database.current(), &|| false);
+    let cancelled = Bounds {
+        should_continue: &|| false,
+        free_bytes: &|| 0,
+    };
+    compact_family(&generation.database.current(), &cancelled);
     assert_ne!(tables_after_a_read(), flushed, "RocksDB's default rewrites it");
+}
+
+/// The tombstones overlap every table, and the live records are several times the free space.
+#[test]
+fn a_large_state_is_reclaimed_within_little_free_space() {
+    const FREE_BYTES: u64 = 5 << 20;
+    let root = tempfile::tempdir().unwrap();
+    let lock = DirLock::acquire(root.path()).unwrap();
+    let shared = Arc::new(PartitionResources::new(Options::default(), lock).unwrap());
+    let generation = Generation::open(&shared, root.path().join("state"), 1, true).unwrap();
+    let db = &generation.database.db;
+    generation
+        .database
+        .current()
+        .set_options(&[("target_file_size_base", "1000000")]);
+    let values: Vec<Bytes> = (0..VALUES).map(value).collect();
+    let records = || {
+        (0_u64..)
+            .map(u64::reverse_bits)
+            .zip(values.iter().flat_map(|value| value.chunks(1 << 10)))
+    };
+    records().for_each(|(key, record)| db.put(key.to_be_bytes(), record).unwrap());
+    db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    let deleted = records().count() / 2;
+    records()
+        .take(deleted)
+        .for_each(|(key, _)| db.delete(key.to_be_bytes()).unwrap());
+    db.flush().unwrap();
+
+    let before = disk_usage(root.path());
+    let reclaim_within = |capacity: u64| {
+        let free_bytes = &|| capacity.saturating_sub(disk_usage(root.path()));
+        generation.reclaim(&Bounds {
+            should_continue: &|| true,
+            free_bytes,
+        })
+    };
+    assert!(!reclaim_within(before + (1 << 20)), "no step fits");
+    assert!(disk_usage(root.path()) > before * 9 / 10);
+    let is_done = std::sync::atomic::AtomicBool::new(false);
+    let (is_complete, peak) = std::thread::scope(|scope| {
+        let samples = scope.spawn(|| {
+            let running = std::iter::from_fn(|| {
+                (!is_done.load(std::sync::atomic::Ordering::Relaxed)).then(|| disk_usage(root.path()))
+            });
+            running.max().unwrap_or(0)
+        });
+        let is_complete = reclaim_within(before + FREE_BYTES);
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
+        (is_complete, samples.join().unwrap())
+    });
+    assert!(
+        is_complete && peak <= before + FREE_BYTES,
+        "{is_complete}: {peak} bytes after {before}"
+    );
+    wait_for("the directory shrinks", || {
+        disk_usage(root.path()) < before * 6 / 10
+    });
+    for (n, (key, record)) in records().enumerate() {
+        assert_eq!(
+            db.get(key.to_be_bytes()).unwrap().as_deref(),
+            (n >= deleted).then_some(record)
+        );
+    }
 }
 
 /// A large database has many tables, and most deleted records are in the deeper levels.
