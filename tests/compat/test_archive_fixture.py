@@ -84,13 +84,13 @@ class DirectoriesTest(FixtureCase):
 
 
 class RestoreTest(FixtureCase):
-    def assert_restores(self, time, expected):
-        self.sandbox.output(*RESTORE, "--to", time)
+    def assert_restores(self, time, expected, *options):
+        self.sandbox.output(*RESTORE, "--to", time, *options)
         self.sandbox.serve("copy", *cluster_fixture.settings(self.sandbox))
         self.assert_contents(cluster_fixture.without_revisions(expected))
 
     def test_plain_archive_restores_to_a_time(self):
-        self.assert_restores(EXPECTED["times"]["moved"], EXPECTED["moved"])
+        self.assert_restores(EXPECTED["times"]["moved"], EXPECTED["moved"], "--allow-plaintext")
 
     def test_encrypted_archive_restores_to_a_time_and_invocations_resume(self):
         self.assert_restores(EXPECTED["times"]["suspended"], EXPECTED["suspended"])

@@ -51,6 +51,8 @@ pub enum Fault {
     DropResponse,
     /// Holds every request until the fault is changed.
     Hang,
+    /// Holds every upload until the fault is changed.
+    HangUploads,
     /// Holds the parts of multipart uploads until the fault is changed.
     HangParts,
     /// Denies each key of a bulk delete within a successful response, as S3 does without `s3:DeleteObject`.
@@ -157,12 +159,17 @@ impl ProxyState {
         };
         let body = self.receive(body, cut_at).await?;
         let query = head.uri.query().unwrap_or_default();
+        let is_held = match fault {
+            Fault::HangUploads => head.method == hyper::Method::PUT,
+            Fault::HangParts => query.contains("partNumber="),
+            _ => false,
+        };
         match fault {
-            Fault::HangParts if query.contains("partNumber=") => {
+            _ if is_held => {
                 self.record_fault();
                 self.fault
                     .subscribe()
-                    .wait_for(|fault| *fault != Fault::HangParts)
+                    .wait_for(|current| *current != fault)
                     .await?;
             }
             Fault::DenyDeletes if query == "delete" => {

@@ -330,6 +330,7 @@ async fn no_damage_to_one_file_loses_a_write_silently() -> Result<()> {
     cluster.stop(0).await?;
     copy_directory(&data, &earlier)?;
     cluster.start_node(0)?;
+    cluster.wait_ready(1).await?;
     put_keys(&cluster, 0, 3..6).await?;
     cluster.stop(0).await?;
     copy_directory(&data, &intact)?;

@@ -274,7 +274,7 @@ async fn fill_disk_during_snapshot(
         checkpoints_are_deleted,
     )
     .await?;
-    bucket.proxy.set(Fault::Hang);
+    bucket.proxy.set(Fault::HangUploads);
     let mut job = cluster.command(1, &CREATE)?;
     let job = job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let api = native::client(cluster)?;

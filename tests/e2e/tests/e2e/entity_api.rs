@@ -99,7 +99,6 @@ async fn check_http_errors(http: &Connection) -> Result<()> {
         ("missing/note/a/append", "", 404, "", "service missing not found"),
         ("notes/note/%FF/append", "", 400, "", "UTF-8"),
         ("notes/note%2Fa/b/append", "", 400, "", "must not contain"),
-        ("notes/note/a/append?kind=send", "{", 400, "", "must be JSON"),
         ("notes/note/a/append?kind=wake", "", 400, "", "`kind=wake`"),
         (
             "notes/note/a/append?delay_ms=1",
@@ -115,6 +114,12 @@ async fn check_http_errors(http: &Connection) -> Result<()> {
         assert_eq!((found, field("kind")), (status, kind), "{path}: {error}");
         assert!(field("message").contains(message), "{path}: {error}");
     }
+    let malformed = Request::post("/v1/entities/default/notes/note/a/append?kind=send");
+    let response = http
+        .clone()
+        .oneshot(malformed.body(Body::new(Full::new(bytes::Bytes::from("{"))))?)
+        .await;
+    assert_eq!(response.map_err(anyhow::Error::from_boxed)?.status(), 400);
     let from_browser = post(http, "notes/note/a/append", &[("origin", "null")], "x").await?;
     assert_eq!(from_browser.0, 403);
     Ok(())

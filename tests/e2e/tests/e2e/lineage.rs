@@ -28,7 +28,7 @@ async fn put(cluster: &Cluster, key: &str, times: usize) -> Result<()> {
 /// Restores `default` as a copy, and returns its keys.
 async fn restored_keys(cluster: &Cluster, cli: &Cli, options: &str) -> Result<Vec<String>> {
     cli.check(
-        &format!("restore --namespace default --as copy {options}"),
+        format!("restore --namespace default --as copy {options}").trim_end(),
         0,
         &[],
     )?;

@@ -130,6 +130,11 @@ fn leader_with_higher_term_wins() {
         term,
         applied,
         written_bytes: 1000 * applied,
+        members: vec![proto::peer::MemberReport {
+            node: 1,
+            voter: true,
+            ..Default::default()
+        }],
         ..ReplicaReport::default()
     };
     let of = |node, replica| {
@@ -157,7 +162,7 @@ fn leader_with_higher_term_wins() {
 fn partition_is_leaderless_while_its_leader_has_no_quorum_and_it_is_observed() {
     use machine::record::meta::{Cluster, Partition};
     let map = ClusterMap {
-        cluster: Some(Cluster { ..Cluster::default() }),
+        cluster: Some(Cluster::default()),
         partitions: vec![Partition::default()],
         ..ClusterMap::default()
     };
