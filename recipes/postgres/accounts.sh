@@ -4,6 +4,9 @@
 # A new password of the superuser reaches the standbys before the primary, which sets it. So the members log in with the one in
 # `pgpass`, and replace that once the primary accepts the secret's.
 
+# Each takes one of the server's connections for each pooler.
+MAX_LOOKUP_DATABASES=10
+
 use_password_file() {
     export SECRET_PASSWORD="$PGPASSWORD" PGPASSFILE="$HOLDFAST_DATA/pgpass"
     # That file cannot hold a line break. Such a password changes only with a restart.
@@ -25,14 +28,28 @@ adopt_password() {
     ! (export PGPASSWORD="$SECRET_PASSWORD" && query "$1" select) >/dev/null 2>&1 || keep_password
 }
 
-# Creates the declared roles and databases, and sets their passwords. It drops nothing.
+# Creates the declared roles and databases, and sets their passwords. It drops nothing, and leaves a role's NOLOGIN in place.
 create_accounts() {
     declared=$({ echo "$PARAMETER_USERS $PARAMETER_DATABASES"; password_line; env | grep ^USER_PASSWORD_ || true; } | sort | cksum)
     [ "$(cat accounts 2>/dev/null)" != "$declared" ] || [ -e pgdata/holdfast_new ] || return 0
+    [ "$(password_line)" = "$(cat pgpass)" ] || connect_poolers
     account_statements | psql -XAtq -v ON_ERROR_STOP=1 -d "$LOCAL $SESSION" >/dev/null || return
     keep_password
     rm -f pgdata/holdfast_new
     printf %s "$declared" >accounts
+}
+
+# A pooler looks up undeclared roles as the superuser, in the client's database, and gets a new password only after the primary has
+# set it. So each opens those connections now, with the old one, and keeps them for its `server_idle_timeout`.
+connect_poolers() {
+    grep -q . "$HOLDFAST_FILES/poolers" || return 0
+    databases=$(sql "select replace(replace(datname, '\\', '\\\\'), '''', '\\''') from pg_database join pg_stat_database using (datname)
+        where datallowconn and not datistemplate order by sessions desc limit $MAX_LOOKUP_DATABASES") || return 0
+    while read -r host port; do
+        [ -z "$host" ] || printf '%s\n' "$databases" | while IFS= read -r database; do
+            timeout 2 psql -Xwq -d "host=$host port=$port user=postgres dbname='$database'" -c select >/dev/null || break
+        done
+    done <"$HOLDFAST_FILES/poolers"
 }
 
 account_statements() {
@@ -44,8 +61,8 @@ account_statements() {
     printf '%s\n' '\getenv password SECRET_PASSWORD' "alter role postgres password :'password';"
     printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
         [ -z "$name" ] || printf '%s\n' "\\getenv password $variable" \
-            "select 'create role \"$name\"' where not exists (select from pg_roles where rolname = '$name') \\gexec" \
-            "alter role \"$name\" login password :'password';"
+            "select 'create role \"$name\" login' where not exists (select from pg_roles where rolname = '$name') \\gexec" \
+            "alter role \"$name\" password :'password';"
     done
     printf '%s\n' "$PARAMETER_DATABASES" | while read -r name owner; do
         [ -z "$name" ] || printf '%s\n' "select 'create database \"$name\" owner \"$owner\"'" \

@@ -140,6 +140,18 @@ select_lineage() {
     done
 }
 
+# Prints the time in the header of an archived file, in seconds.
+written_at() { od -An -j4 -N4 -tu4 "$1" | tr -d ' '; }
+
+utc() { date -u -d "@$1" '+%F %T'; }
+
+# Prints when the data of the first upgrade after the backup was promoted, if there was one. That began its second timeline.
+upgraded_at() {
+    for file in "$HOLDFAST_ARCHIVE"/v*.00000002.history-*; do
+        case $file in "$own"[0-9]*) ;; *) [ ! -e "$file" ] || written_at "$file" ;; esac
+    done | sort -n | head -n 1
+}
+
 replay_archive() {
     select_lineage
     timeline=$(cd wal && printf '%s\n' * | sed -n 's/\.history$//p' | tail -n 1)
@@ -150,9 +162,15 @@ replay_archive() {
         ! recover "$@" -c "recovery_target_time=$time" -c recovery_target_action=promote || return 0
         grep -q 'recovery ended before configured recovery target' recovery.log || fail "the replay has failed"
         # The last segment may have been uploaded long after it was closed, with later ones still waiting.
-        closed=$([ -z "$last" ] || od -An -j4 -N4 -tu4 "wal/$last" | tr -d ' ')
-        [ -z "$closed" ] || [ "$closed" -ge "${HOLDFAST_RESTORE_TO%???}" ] ||
-            fail "the archive ends at $(date -u -d "@$closed" '+%F %T'); restore to that time, or to \`latest\`"
+        closed=$([ -z "$last" ] || written_at "wal/$last")
+        upgraded=$(upgraded_at)
+        if [ -n "$upgraded" ] && [ "${closed:-0}" -le "$upgraded" ]; then
+            # Nothing was committed between the end of this WAL and the promotion of the upgraded data.
+            [ "${HOLDFAST_RESTORE_TO%???}" -lt "$upgraded" ] ||
+                fail "the database was upgraded after this backup; restore to $(utc $((upgraded - 1))), or to a time after the next backup"
+        elif [ -n "$closed" ] && [ "$closed" -lt "${HOLDFAST_RESTORE_TO%???}" ]; then
+            fail "the archive ends at $(utc "$closed"); restore to that time, or to \`latest\`"
+        fi
     fi
     if [ "$HOLDFAST_RESTORE_TO" = latest ]; then
         for file in "$HOLDFAST_ARCHIVE"/v*; do

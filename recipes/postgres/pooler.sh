@@ -4,6 +4,7 @@
 # It pauses whenever the controllers change the primary, so that its clients wait instead of failing. In its directory:
 #   primary  the last known address of the primary
 #   paused   exists during such a change, with the time at which the pause expires; empty once it has
+#   locked   the declared roles that may not log in, as the primary last listed them, each with a password that nobody knows
 set -eu
 cd "$HOLDFAST_DATA"
 # shellcheck source=/dev/null
@@ -12,6 +13,7 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/server.sh"
 
 MAX_PAUSE_SECONDS=30
+LOCK_CHECK_SECONDS=5
 SYSTEM_PATH=$SYSTEM_PATH:/usr/sbin
 use_version ""
 umask 077
@@ -24,14 +26,50 @@ resume() { reply=$(admin resume 2>&1) || case $reply in *"not paused"*) ;; *) ec
 user_line() { printf '"%s" "%s"\n' "$1" "$(printenv "$2" | sed 's/"/""/g')"; }
 
 # The declared roles are in a file, because each promotion gives their stored passwords another salt. Others are looked up.
+# A locked role stays in the file, because PgBouncer would keep one that was removed, with an empty password.
+write_users() {
+    {
+        user_line postgres PGPASSWORD
+        printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
+            [ -z "$name" ] || grep -sF "\"$name\" " locked || user_line "$name" "$variable"
+        done
+    } >"$1/users.$$"
+    mv "$1/users.$$" "$1/users"
+}
+
+# A client that gets a pooled connection never logs in to the server, so the pooler has to enforce NOLOGIN and VALID UNTIL.
+list_locked_roles() {
+    [ -n "$PARAMETER_USERS" ] && [ -s primary ] || return 0
+    [ -s unknown_password ] || od -An -N24 -tx1 /dev/urandom | tr -d ' \n' >unknown_password
+    declared=$(printf '%s\n' "$PARAMETER_USERS" | cut -d ' ' -f 1 | tr '\n' ' ')
+    names=$(timeout 3 psql -XAtqw -d "$(cat primary) $SESSION" -c "select rolname from pg_roles
+        where (not rolcanlogin or rolvaliduntil <= now()) and rolname = any (string_to_array('$declared', ' '))
+        order by 1" 2>/dev/null) || return 0
+    unknown=$(cat unknown_password)
+    for name in $names; do printf '"%s" "%s"\n' "$name" "$unknown"; done >locked.new
+    mv locked.new locked
+}
+
+# A reload would withdraw the sign of a pause, whose end reloads anyway.
+apply_locks() {
+    [ -e locked ] && [ ! -e paused ] && [ "$(cat locked)" != "$(cat applied_locks 2>/dev/null)" ] || return 0
+    write_users .
+    admin reload
+    cp locked applied_locks
+}
+
+watch_roles() {
+    while sleep "$LOCK_CHECK_SECONDS" && kill -0 $$ 2>/dev/null; do
+        # Each new shell reads the current secrets, which may change while the first waits for the primary.
+        sh "$HOLDFAST_FILES/pooler.sh" list_locked_roles || true
+        sh "$HOLDFAST_FILES/pooler.sh" apply_locks || true
+    done
+}
+
 write_config() {
     read -r state host port <"$HOLDFAST_FILES/database" || state=changing host=
     [ -z "$host" ] || echo "host=$host port=$port" >primary
-    {
-        user_line postgres PGPASSWORD
-        printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do [ -z "$name" ] || user_line "$name" "$variable"; done
-    } >"$1/users.new"
-    mv "$1/users.new" "$1/users"
+    write_users "$1"
     cat >"$1/pgbouncer.ini" <<END
 [databases]
 * = $(cat primary 2>/dev/null || echo host=/nonexistent)
@@ -68,6 +106,7 @@ start() {
     rm -f paused .s.PGSQL.*
     write_config "$HOLDFAST_DATA" "$HOLDFAST_ADDRESS"
     expire_pauses &
+    watch_roles &
     exec pgbouncer "$HOLDFAST_DATA/pgbouncer.ini"
 }
 

@@ -91,10 +91,17 @@ start() {
     exec $SERVER "$HOLDFAST_DATA/server.conf"
 }
 
+# A primary that is stuck in a script cannot be told that another has been elected.
+unblock_if_deposed() {
+    is_in_script && ! grep -q '^replicaof ' server.conf || return 0
+    primary=$(elected_primary)
+    [ -z "$primary" ] || is_mine "$primary" || unblock
+}
+
 # A primary claims the epoch in which Sentinel elected it, so one that missed a failover is not believed. Each promotion starts
 # a new replication ID, for which the epoch and the address are recorded.
 probe() {
-    state=$(probe_info "info replication")
+    state=$(probe_info "info replication") || { unblock_if_deposed; exit 1; }
     read -r role position id linked upstream <<FIELDS
 $(printf '%s\n' "$state" | awk '
     { info[$1] = $2 }

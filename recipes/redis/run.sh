@@ -106,9 +106,6 @@ probe() {
     restart_word
 }
 
-# A script blocks every other command. Redis ends one only if it has written nothing.
-unblock() { redis ping >/dev/null 2>&1 || redis script kill >/dev/null 2>&1 || redis function kill >/dev/null 2>&1 || true; }
-
 # A hook can begin before `start` has created `restarted`. Once the server responds, it has.
 take_role() {
     unblock

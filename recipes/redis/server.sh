@@ -46,6 +46,19 @@ probe_info() {
     esac
 }
 
+is_in_script() { redis ping 2>&1 | grep -q '^BUSY'; }
+
+# A script blocks every other command, and Redis ends one only if it has written nothing. Otherwise the server has to exit. Its
+# next start has all earlier writes and none of the script's, which reach the append-only file and the replicas only at its end.
+unblock() {
+    is_in_script || return 0
+    case $(redis script kill 2>&1 || redis function kill 2>&1) in *UNKILLABLE*)
+        echo "stopping the server, because a script that has written does not end" >&2
+        redis shutdown nosave now || true
+        ;;
+    esac
+}
+
 restart_word() { [ ! -e restart_pending ] || echo restart=true; }
 
 settings() {

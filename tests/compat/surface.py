@@ -290,7 +290,7 @@ def with_newer_recipes(expected, actual):
     """Returns `expected` with the version and the scripts of each built-in recipe whose version has risen.
 
     Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
-    ports after those that it had.
+    ports after those that it had, and options to its command.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -303,6 +303,9 @@ def with_newer_recipes(expected, actual):
                 origin["version"] = newer["version"]
                 ports = old["spec"]["launch"]["ports"]
                 ports += new["spec"]["launch"]["ports"][len(ports) :]
+                command, newer_command = (part["spec"]["launch"]["command"] for part in [old, new])
+                if [word for word in newer_command if word in command] == command:
+                    command[:] = newer_command
                 for file, script in old["spec"]["files"].items():
                     text = new["spec"]["files"][file]["template"]
                     has_all_lines = set(script["template"].splitlines()) <= set(text.splitlines())

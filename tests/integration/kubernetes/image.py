@@ -82,8 +82,6 @@ def build(directory: Path, holdfast: Path | None, databases: Sequence[str] = (),
     """Returns an archive in the format of `docker save`. The image also serves as the Pods' sandbox."""
     root = directory / "root"
     copy_files(root, PROGRAMS)
-    (root / "var/log/nutcracker").mkdir(parents=True)
-    (root / "var/log/nutcracker").chmod(0o1777)
     if "postgres" in databases:
         copy_postgres(root)
     if "mariadb" in databases:

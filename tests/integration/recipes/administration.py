@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import os
 import shutil
 import signal
@@ -12,6 +13,10 @@ from tests.compat.harness import checked, run, send, until
 from tests.integration.databases import PASSWORD
 from tests.integration.recipes.clients import Postgres
 from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
+
+
+def utc(seconds: int) -> str:
+    return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 class PostgresCase(RecipeTest):

@@ -6,6 +6,7 @@ import contextlib
 import signal
 
 from tests.compat.harness import until
+from tests.integration.databases import PASSWORD, DatabaseError
 from tests.integration.load import Load
 from tests.integration.recipes.administration import PostgresCase
 from tests.integration.recipes.deployment import Service, await_writes
@@ -46,6 +47,40 @@ class PoolerTest(PostgresCase):
         service.kill(old)
         service.await_failover(old)
         self.assert_nothing_lost()
+
+    def logs_in(self, address: str, login: str) -> bool:
+        with contextlib.closing(self.connect(address, login=login)) as session:
+            try:
+                return session.query("select 1") == ["1"]
+            except DatabaseError:
+                return False
+
+    def test_nologin_holds_although_a_connection_is_pooled(self) -> None:
+        self.start_pooled()
+        pooler = self.poolers[0]
+        self.assertTrue(self.logs_in(pooler, "app:secret"))
+        self.query("alter role app nologin")
+        until("it is refused", lambda: not self.logs_in(pooler, "app:secret"))
+        self.query("alter role app login")
+        until("it is accepted again", lambda: self.logs_in(pooler, "app:secret"))
+
+    def test_undeclared_role_logs_in_while_the_pooler_has_the_old_password(self) -> None:
+        service = self.start_pooled()
+        pooler = next(
+            it for it in service.members(component="pgbouncer") if it.host != service.primary().host
+        )
+        agent = self.sandbox.hosts[pooler.host].child
+        self.deployment.set_secret("postgres-password", "second")
+        until("the primary has it", lambda: self.logs_in(service.address(), "postgres:second"))
+        # This keeps the new password from the pooler.
+        agent.send_signal(signal.SIGSTOP)
+        try:
+            self.assertIn(PASSWORD, (service.home(pooler) / "data/users").read_text())
+            self.assertTrue(self.logs_in(pooler.addresses["sql"], "other:own"))
+        finally:
+            agent.send_signal(signal.SIGCONT)
+        until("the pooler has it", lambda: self.logs_in(pooler.addresses["sql"], "postgres:second"))
+        self.assertTrue(self.logs_in(pooler.addresses["sql"], "other:own"))
 
     def test_pause_expires_without_the_agent(self) -> None:
         service = self.start_pooled()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import datetime
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.compat.harness import free_address, http_get, until
 from tests.integration.databases import PASSWORD
-from tests.integration.recipes.administration import PostgresCase
+from tests.integration.recipes.administration import PostgresCase, utc
 from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes
 
 # Writes WAL until about 700 bytes before a multiple of `size`.
@@ -18,10 +17,6 @@ PAD_WAL = """do $$ declare rest int; begin loop
     exit when rest between 640 and 760;
     perform pg_logical_emit_message(false, '', repeat('x', case when rest > 20000 then 8000 else 0 end));
 end loop; end $$"""
-
-
-def utc(seconds: int) -> str:
-    return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 class RecoveryTest(PostgresCase):

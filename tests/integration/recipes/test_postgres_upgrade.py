@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import time
 
 from tests.compat.harness import skip, until
-from tests.integration.recipes.administration import PostgresCase
-from tests.integration.recipes.deployment import Member, Service, built_in, edit
+from tests.integration.recipes.administration import PostgresCase, utc
+from tests.integration.recipes.deployment import Member, Service, built_in, edit, lost_writes
 
 HOOKS = ["upgrade_check", "dump", "upgrade", "promote", "follow"]
 
@@ -73,8 +74,8 @@ class UpgradeTest(PostgresCase):
         self.assertEqual(self.on_all("select tags -> 'a' from tagged"), ["1"] * 3)
         self.assert_nothing_lost()
 
-    def restore(self, name: str, backup: str, *options: str):
-        arguments = [backup, "--name", name, "--no-listeners", "--time", "latest", *options]
+    def restore(self, name: str, backup: str, *options: str, to: str = "latest"):
+        arguments = [backup, "--name", name, "--no-listeners", "--time", to, *options]
         self.sandbox.output("service", "backup", "restore", *arguments)
         return Service(self.deployment, name, "")
 
@@ -97,6 +98,28 @@ class UpgradeTest(PostgresCase):
         self.assertEqual(self.query("select count(*) from later", copy.primary()), ["0"])
         stale = self.restore("stale", old_backup)
         until("the old backup is refused", lambda: "upgraded after this backup" in stale.command("topology"))
+
+    def test_restore_to_a_time_in_the_outage(self) -> None:
+        service = self.start_old()
+        self.begin("after-upgrade")
+        self.load.stop()
+        converted = int(time.time()) + 1
+        until("that second has passed", lambda: time.time() > converted + 1)
+        (self.gates / "before-follow").touch()
+        (self.gates / "after-upgrade").unlink()
+        until("the new data is archived", lambda: list((self.deployment.dir / "repository").rglob("v18.*")))
+        promoted = int(time.time())
+        self.release()
+        service.settle()
+        segment = self.query("create table later (); select pg_walfile_name(pg_switch_wal())")[0]
+        until("it is archived", lambda: list((self.deployment.dir / "repository").rglob(f"v18.{segment}*")))
+
+        copy = self.restore("copy", "first", "--wait", to=utc(converted))
+        copy.settle()
+        address = copy.primary().addresses["sql"]
+        self.assertEqual(lost_writes(lambda: self.connect(address), self.load.acknowledged), [])
+        late = self.restore("late", "first", to=utc(promoted))
+        until("a later time is refused", lambda: "upgraded after this backup" in late.command("topology"))
 
     def test_tablespace_outlasts_the_old_data(self) -> None:
         # The members of this test share a file system, so the tablespace must exist before the standbys do.

@@ -67,6 +67,19 @@ class UsersTest(PostgresCase):
         service.settle()
         self.assert_nothing_lost()
 
+    def test_declared_user_keeps_nologin(self) -> None:
+        self.deploy(3)
+        self.deployment.set_secret("app", "secret")
+        service = self.serve(self.recipe('users.app = "app"'))
+        can_log_in = "select rolcanlogin from pg_roles where rolname = 'app'"
+        self.assertEqual(self.query(can_log_in), ["t"])
+        self.query("alter role app nologin")
+        old = service.primary()
+        service.command("switchover")
+        new = service.await_failover(old)
+        until("the new primary has set the passwords", (self.data(new) / "accounts").exists)
+        self.assertEqual(self.query(can_log_in, new), ["f"])
+
     def test_statistics_show_no_password(self) -> None:
         self.deploy(3)
         self.deployment.set_secret("app", "app-secret")

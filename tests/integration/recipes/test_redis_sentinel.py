@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 
 from tests.compat.harness import until
@@ -64,6 +65,13 @@ class SentinelTest(RecipeTest):
                     "the replica has every key",
                     lambda m=member, s=shard: size(m) == size(self.service.primary(s)),
                 )
+
+    def test_proxy_runs_as_any_user_and_logs_to_the_instance(self) -> None:
+        user = 'user = "nobody"' if os.geteuid() == 0 else ""
+        self.service.use(f"{self.recipe}{user}\n")
+        self.start()
+        proxy = self.service.members(component="proxy")[0]
+        self.assertIn("nutcracker-", (self.service.home(proxy) / "log").read_text())
 
     def test_start_failover_and_backup(self) -> None:
         self.apply_in_order()
