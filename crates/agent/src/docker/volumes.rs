@@ -14,7 +14,10 @@
 //!
 //! - The directory gets its name only once the copy is complete and synced, and a container is removed only after that.
 //! - A new image hides no files. Every copy stays mounted, and a new `VOLUME` shows the files that are already at its path.
+//! - A new `settings.data` hides no files either (`data_paths`).
 //! - The container can write to what is mounted, so no path within that is mounted through a link.
+
+mod data_paths;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,7 +29,7 @@ use env::Blocking;
 use proto::driver::LaunchRequest;
 
 use super::engine::{Engine, EngineError};
-use crate::volume::IMAGE_VOLUMES;
+use crate::volume::{DATA, IMAGE_VOLUMES};
 
 /// The directory of a copy that is mounted, and the name of a copy in progress.
 const FILES: &str = "files";
@@ -171,10 +174,15 @@ pub async fn mount(
     let home = &request.home;
     let seed = format!("{name}-seed");
     let declared: Vec<PathBuf> = declared.iter().map(|target| absolute(target)).collect();
-    let mut binds = on_disk(blocking, home, Copies::list).await?;
-    if let Some(target) = request.settings.get("data") {
-        binds.insert(absolute(target), request.data.clone().into());
-    }
+    let (directory, data) = (PathBuf::from(home), PathBuf::from(&request.data));
+    let target = request.settings.get("data").map(|target| absolute(target));
+    let list = move |copies: &Copies| {
+        let paths = data_paths::add(&directory, &data, target, copies.list()?)?;
+        let mut binds = copies.list()?;
+        binds.extend(paths.into_iter().map(|path| (path, data.clone())));
+        Ok(binds)
+    };
+    let mut binds = on_disk(blocking, home, list).await?;
     if declared
         .iter()
         .any(|volume| binds.keys().any(|target| target != volume))
@@ -239,6 +247,16 @@ pub async fn save_and_remove(
     if !mounts.iter().any(|mount| mount.source == mount.destination) {
         return engine.remove(name).await;
     }
+    let directory = PathBuf::from(home);
+    let data = directory.join(DATA);
+    let paths: Vec<PathBuf> = mounts
+        .iter()
+        .filter(|mount| {
+            mount.source.as_deref().map(Path::new) == Some(&data) && mount.source != mount.destination
+        })
+        .filter_map(|mount| mount.destination.as_deref().map(absolute))
+        .collect();
+    on_disk(blocking, home, move |_| data_paths::adopt(&directory, &paths)).await?;
     let template = ContainerCreateBody {
         image: container.image,
         labels: container.config.and_then(|config| config.labels),

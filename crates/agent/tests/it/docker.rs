@@ -327,6 +327,62 @@ async fn image_with_other_volumes_hides_no_files() {
     }
 }
 
+fn set_data(start: &mut TestStart, path: Option<&str>) {
+    let settings = &mut start.request.settings;
+    settings.remove("data");
+    settings.extend(path.map(|path| ("data".into(), path.into())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_data_path_hides_no_files() {
+    let store = Some("/var/store");
+    let cases = [
+        ("/var/store", None, store),
+        ("/var", None, store),
+        ("/var/store", store, None),
+        ("/var/store", store, Some("/data")),
+        ("", store, Some("/data")),
+    ];
+    for (volume, before, after) in cases {
+        let Some(mut engine) = Engine::with_volume(volume) else {
+            return;
+        };
+        let dir = engine.instances();
+        let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
+        set_data(&mut start, before);
+        let mut rows = run_again(&mut start).await;
+        for data in [after, after, before] {
+            set_data(&mut start, data);
+            rows += " row";
+            assert_eq!(
+                run_again(&mut start).await,
+                rows,
+                "{volume}: {before:?}, {data:?}"
+            );
+        }
+        start.forget().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_path_is_refused_if_both_directories_have_files() {
+    let Some(mut engine) = Engine::with_volume("/var/store") else {
+        return;
+    };
+    let dir = engine.instances();
+    let mut start = TestStart::new(engine.open().await, &dir, 1, ADD_ROW);
+    let rows = run_again(&mut start).await;
+    std::fs::write(start.path("own"), "").expect("written");
+    set_data(&mut start, Some("/var/store"));
+    start.request.start.as_mut().expect("set").number += 1;
+    let process = start.launch().await;
+    assert_eq!(process.state(), State::NotStarted);
+    assert!(process.text.contains("would hide"), "{}", process.text);
+    set_data(&mut start, None);
+    assert_eq!(run_again(&mut start).await, rows + " row");
+    start.forget().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn image_volume_is_not_mounted_through_a_link() {
     let Some(mut engine) = Engine::with_volume("/var/store") else {
