@@ -243,6 +243,8 @@ pub(super) fn role_gate(
         Some("its host or its role probe is not responding")
     } else if roles.election() == Election::Instances {
         observed::observed_role_gate(context, draft, instance)
+    } else if replication.primary == instance.id && replication.phase() == RolePhase::Promoting {
+        Some("being promoted")
     } else if replication.primary == instance.id {
         Some("waiting for the change of primary")
     } else if replication

@@ -117,8 +117,36 @@ impl Plan {
             (false, false) => format!("service {service} changes in {fields}; running instances are kept"),
             (false, true) => format!("service {service} changes in {fields}; {}", self.strategy),
         };
-        format!("{head}\n\n{}", table(output, &self.changes, self.created))
+        let shown = if self.created {
+            &without_recipe_scripts(&self.changes)
+        } else {
+            &self.changes
+        };
+        format!("{head}\n\n{}", table(output, shown, self.created))
     }
+}
+
+/// Leaves out the scripts of the components that a recipe has produced, which would bury the fields that the user chose.
+fn without_recipe_scripts(fields: &[Change]) -> Vec<Change> {
+    let components: Vec<&str> = fields
+        .iter()
+        .filter_map(|change| change.field.strip_suffix("origin.recipe"))
+        .collect();
+    let is_script = |change: &Change| {
+        let mut keys = components
+            .iter()
+            .filter_map(|path| change.field.strip_prefix(path));
+        keys.any(|key| {
+            key.starts_with("files.")
+                || key.starts_with("hooks.")
+                || ["command", "roles.probe"].contains(&key)
+        })
+    };
+    fields
+        .iter()
+        .filter(|change| !is_script(change))
+        .cloned()
+        .collect()
 }
 
 /// The specification with which a new service's is compared: its components, with nothing but defaults.
