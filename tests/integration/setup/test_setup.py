@@ -233,7 +233,7 @@ class HostTest(SetupTest):
     def test_joined_host_and_imported_context(self) -> None:
         one, two = self.one.boot(), self.two.boot()
         one.shell("holdfast setup --new --repository file:///srv/shared/joined")
-        laptop = "HOLDFAST_CONTEXTS=/root/laptop/contexts.toml holdfast"
+        laptop = "HOLDFAST_CONTEXTS=/srv/laptop/contexts.toml holdfast"
         one.shell(f"holdfast setup --admin ann | {laptop} context import prod")
         join = one.invite()
         two.shell("mount -t tmpfs none /srv/shared")
