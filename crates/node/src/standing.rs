@@ -26,10 +26,15 @@ pub(crate) fn cold_start(
     log: &dyn LogStore,
     boots: u64,
 ) -> Result<ColdStart, IdentityError> {
-    if log.has_lost_tail() && !injected_bug::is_enabled(InjectedBug::LostTailTrusted) {
+    if injected_bug::is_enabled(InjectedBug::LostTailTrusted) {
+        // The start counts as merely unclean.
+    } else if log.has_lost_tail() {
         return Ok(ColdStart::LostTail);
     }
-    if data.last_clean_stop()?.boots + 1 == boots || injected_bug::is_enabled(InjectedBug::ColdStartSkipped) {
+    if injected_bug::is_enabled(InjectedBug::ColdStartSkipped) {
+        return Ok(ColdStart::No);
+    }
+    if data.last_clean_stop()?.boots + 1 == boots {
         return Ok(ColdStart::No);
     }
     let wait = Duration::from_millis(config.raft.cold_start_wait_ms);

@@ -32,12 +32,7 @@ impl Partition {
     }
 
     /// Like [`Partition::apply`], for a batch of the given format.
-    pub fn apply_in_format(
-        &mut self,
-        format: u32,
-        clock_ms: u64,
-        command: Command,
-    ) -> Option<CommandResult> {
+    pub fn apply_in_format(&mut self, format: u32, clock_ms: u64, command: Command) -> Option<CommandResult> {
         self.index += 1;
         let batch = Batch {
             format,

@@ -26,7 +26,10 @@ pub(crate) async fn confirm(raft: &Raft, request: &AppendRequest) -> Option<Stri
     let state = raft.with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));
     let (vote, committed) = state.await.ok()?;
     let committed = committed?;
-    if request.vote.leader_id < vote.leader_id || injected_bug::is_enabled(InjectedBug::ForkIgnored) {
+    if injected_bug::is_enabled(InjectedBug::ForkIgnored) {
+        return None;
+    }
+    if request.vote.leader_id < vote.leader_id {
         return None;
     }
     let theirs = contradiction(request, committed)?;

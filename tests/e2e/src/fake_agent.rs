@@ -21,10 +21,8 @@ pub fn outbound(
     hello: v1::HostHello,
     messages: impl Stream<Item = v1::from_host::What> + Send + 'static,
 ) -> impl Stream<Item = v1::FromHost> + Send + 'static {
-    let heartbeats = stream::repeat(()).then(|()| async {
-        tokio::time::sleep(Duration::from_millis(HOST_HEARTBEAT_MS)).await;
-        None
-    });
+    let mut ticks = tokio::time::interval(Duration::from_millis(HOST_HEARTBEAT_MS));
+    let heartbeats = stream::poll_fn(move |cx| ticks.poll_tick(cx).map(|_| Some(None)));
     stream::iter([Some(v1::from_host::What::Hello(hello))])
         .chain(stream::select(messages.map(Some), heartbeats))
         .map(|what| v1::FromHost { what })

@@ -180,8 +180,10 @@ async fn find_refusal(
     if is_missing {
         return Ok(Some(missing_text(expected)));
     }
+    if injected_bug::is_enabled(InjectedBug::LineageUnchecked) {
+        return Ok(None);
+    }
     if let Some(id) = newest.id
-        && !injected_bug::is_enabled(InjectedBug::LineageUnchecked)
         && is_foreign(core, repository, id).await?
     {
         let number = id.number;

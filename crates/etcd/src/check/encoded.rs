@@ -26,7 +26,9 @@ const NESTED_TAG: u32 = 4;
 /// Decodes a transaction, which [`super::txn`] must still validate.
 pub fn decode_txn(message: Bytes) -> Result<PbTxnRequest, Status> {
     let scan = || operations(Fields(&message), TXN_OPERATIONS, TXN_DEPTH);
-    if message.len() > SMALL_BYTES && !injected_bug::is_enabled(InjectedBug::DecodedUnchecked) {
+    if injected_bug::is_enabled(InjectedBug::DecodedUnchecked) {
+        // The message is decoded whatever its size.
+    } else if message.len() > SMALL_BYTES {
         size_of_encoded(message.len())?;
         scan()?;
     }

@@ -107,13 +107,12 @@ impl State {
         let agreeing = offsets.iter().copied().filter(agrees).count();
         let is_majority = 2 * agreeing > offsets.len();
         self.agreeing = if is_majority { agreeing } else { 0 };
-        let is_own_trusted = agrees(&own_ms) || injected_bug::is_enabled(InjectedBug::WrongClockTrusted);
         let wall_ms = |offset_ms: i64| monotonic_ms.saturating_add_signed(offset_ms);
         if self.agreeing > 1 {
             self.passed_ms = wall_ms(median_ms);
         }
         self.followed_offset_ms = if is_majority {
-            (!is_own_trusted).then_some(median_ms)
+            (!agrees(&own_ms)).then_some(median_ms)
         } else {
             let earliest_ms = self.passed_ms.saturating_sub(2 * CLOCK_SKEW_MS);
             let plausible = offsets
@@ -121,6 +120,9 @@ impl State {
                 .find(|offset_ms| wall_ms(**offset_ms) >= earliest_ms);
             plausible.or(offsets.last()).copied()
         };
+        if injected_bug::is_enabled(InjectedBug::WrongClockTrusted) {
+            self.followed_offset_ms = None;
+        }
         self.own_offset_ms = own_ms;
         self.next_vote_ms = monotonic_ms + VOTE_INTERVAL_MS;
     }

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use raft::{ColdStart, ReadError};
 use storage::LogState;
-use testkit::eventually;
-use tokio::time::sleep;
+use testkit::{eventually, pass_time};
 use types::NodeId;
 
 use crate::kit::*;
@@ -35,7 +34,7 @@ async fn only_the_first_remembers(start: ColdStart) -> Cluster {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("first", "1").await.unwrap();
-    sleep(Duration::from_secs(1)).await;
+    pass_time(Duration::from_secs(1)).await;
     cluster.kill(3).await;
     let earlier = log_of(&cluster, 2).state(replica_of(2)).unwrap();
     for key in ["acknowledged", "second", "third"] {
@@ -72,7 +71,7 @@ async fn the_most_advanced_log_wins_in_any_order_of_restarts() {
             for n in order {
                 assert_eq!(cluster.leader(), None, "{order:?}");
                 reopen(&mut cluster, n).await;
-                sleep(2 * MARGIN).await;
+                pass_time(2 * MARGIN).await;
             }
             assert_all_have_it(&cluster).await;
         }
@@ -84,7 +83,7 @@ async fn a_lost_tail_waits_without_a_limit_and_says_for_whom() {
     let mut cluster = only_the_first_remembers(ColdStart::LostTail).await;
     reopen(&mut cluster, 2).await;
     reopen(&mut cluster, 3).await;
-    sleep(3 * WAIT_FOR_VOTERS).await;
+    pass_time(3 * WAIT_FOR_VOTERS).await;
     assert_eq!(cluster.leader(), None);
     let wait = cluster.replica(2).vote_wait().unwrap();
     assert_eq!((wait.missing, wait.remaining), ([NodeId(1)].into(), None));
@@ -101,7 +100,7 @@ async fn a_voter_that_was_in_touch_with_the_leader_ends_the_wait() {
     cluster.kill(1).await;
     cluster.cold_starts.insert(2, UNCLEAN);
     reopen(&mut cluster, 2).await;
-    sleep(MARGIN).await;
+    pass_time(MARGIN).await;
     assert_eq!(cluster.leader(), Some(3));
 }
 
@@ -124,9 +123,9 @@ async fn a_fork_after_the_wait_is_found_and_never_read() {
         let mut cluster = only_the_first_remembers(UNCLEAN).await;
         reopen(&mut cluster, 2).await;
         reopen(&mut cluster, 3).await;
-        sleep(WAIT_FOR_VOTERS - MARGIN).await;
+        pass_time(WAIT_FOR_VOTERS - MARGIN).await;
         assert_eq!(cluster.leader(), None);
-        sleep(2 * MARGIN).await;
+        pass_time(2 * MARGIN).await;
         for _ in 0..writes {
             cluster.put("other", "1").await.unwrap();
         }
@@ -141,7 +140,7 @@ async fn a_fork_after_the_wait_is_found_and_never_read() {
         );
         eventually("the fork is found", || forked.fork().is_some()).await;
         cluster.put("later", "1").await.unwrap();
-        sleep(MARGIN).await;
+        pass_time(MARGIN).await;
         assert_has(&forked, "acknowledged", "1");
         assert_eq!((get(&forked, "later"), forked.status().corruption), (None, None));
         assert!(forked.is_quarantined() && leader.is_leader());
@@ -154,10 +153,10 @@ async fn a_follower_whose_log_has_gone_back_is_reported_for_replacement() {
         let mut cluster = Cluster::new(3).await;
         cluster.form(&[1, 2, 3]).await;
         cluster.put("first", "1").await.unwrap();
-        sleep(Duration::from_secs(1)).await;
+        pass_time(Duration::from_secs(1)).await;
         let earlier = log_of(&cluster, 2).state(replica_of(2)).unwrap();
         cluster.put("acknowledged", "1").await.unwrap();
-        sleep(Duration::from_secs(1)).await;
+        pass_time(Duration::from_secs(1)).await;
         cluster.kill(2).await;
         if is_rolled_back {
             roll_back(&cluster, 2, earlier);

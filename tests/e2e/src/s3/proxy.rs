@@ -160,7 +160,7 @@ impl ProxyState {
         let body = self.receive(body, cut_at).await?;
         let query = head.uri.query().unwrap_or_default();
         let is_held = match fault {
-            Fault::HangUploads => head.method == hyper::Method::PUT,
+            Fault::HangUploads => head.method == Method::PUT,
             Fault::HangParts => query.contains("partNumber="),
             _ => false,
         };

@@ -21,7 +21,7 @@ fn requests(cluster: &Cluster) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_archive_makes_one_request_per_interval_and_deletes_nothing() -> Result<()> {
+async fn idle_archive_makes_one_write_per_interval_and_deletes_nothing() -> Result<()> {
     let interval = format!("snapshots.archive_interval_ms={INTERVAL_MS}");
     let cluster = Cluster::start_with(&[ARCHIVE[0], &interval], Vec::new(), 16).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
@@ -38,8 +38,9 @@ async fn idle_archive_makes_one_request_per_interval_and_deletes_nothing() -> Re
         let made = requests(&cluster)? - before;
         let intervals = (end_ms - start_ms) / INTERVAL_MS;
         println!("{made} requests in {} ms", end_ms - start_ms);
+        // A directory's marker is read before each write, because it may have been unmounted.
         ensure!(
-            (1..=intervals + 1).contains(&made),
+            (1..=2 * (intervals + 1)).contains(&made),
             "{made} requests in {intervals} intervals"
         );
         ensure!(
