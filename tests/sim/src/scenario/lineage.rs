@@ -1,6 +1,6 @@
 //! The scenario for *Lineage*: the whole cluster returns from images of its disks, while its repository keeps later sets.
 //!
-//! A snapshot must then be refused for that reason, or else restore what the cluster has written since.
+//! Nobody asks for a new repository, so every snapshot must then be refused for that reason.
 
 use proto::v1;
 use proto::v1::snapshots_client::SnapshotsClient;
@@ -14,15 +14,14 @@ use crate::world::Violation;
 
 /// How a refusal gives the reason.
 const FORKED: &str = "another history";
-/// The namespaces into which the attempts are restored. A refusal must not wear off.
-const COPIES: [&str; 3] = ["first-copy", "second-copy", "third-copy"];
+const MAX_ABANDONED_SETS: u64 = 2;
 
 pub(super) fn run(scenario: &mut Scenario<'_>) -> Result<(), Violation> {
     for _ in 0..scenario.rng.between(0, 1) {
         take_own_set(scenario)?;
     }
     let images = scenario.restart_all(|world| NODES.map(|node| world.disk(node).copy()))?;
-    for _ in 0..scenario.rng.between(1, 2) {
+    for _ in 0..scenario.rng.between(1, MAX_ABANDONED_SETS) {
         take_own_set(scenario)?;
     }
     scenario.count("old-cluster");
@@ -32,17 +31,12 @@ pub(super) fn run(scenario: &mut Scenario<'_>) -> Result<(), Violation> {
         }
         world.abandon_history(None);
     })?;
-    for (node, copy) in COPIES.into_iter().enumerate() {
-        let key = scenario.write(node)?;
-        let Some(set) = retry_until_ok(scenario.world, "Lineage: a set, or a refusal", snapshot)? else {
-            continue;
-        };
-        let namespace = scenario.namespaces[0];
-        retry_until_ok(scenario.world, "Lineage: a restore", move |client| {
-            restore(client, set, namespace, copy)
-        })?;
-        if !scenario.read(node, copy, key)? {
-            let text = format!("Lineage: set {set} has succeeded, but lacks the earlier write of key {key}");
+    // A refusal must not wear off when the attempts have used up the abandoned numbers.
+    for _ in 0..=MAX_ABANDONED_SETS {
+        let node = *scenario.rng.pick(&NODES);
+        scenario.write(node)?;
+        if let Some(set) = retry_until_ok(scenario.world, "Lineage: a refusal", snapshot)? {
+            let text = format!("Lineage: set {set} has succeeded beside the sets of an abandoned history");
             return Err(scenario.world.violation(text));
         }
     }
@@ -80,22 +74,4 @@ async fn snapshot(client: Client) -> Result<Option<u64>, String> {
         Err(text) if text.contains(FORKED) => Ok(None),
         outcome => outcome.map(Some),
     }
-}
-
-async fn restore(client: Client, set: u64, namespace: &str, copy: &str) -> Result<(), String> {
-    let request = v1::RestoreNamespaceRequest {
-        set,
-        namespace: namespace.to_owned(),
-        new_name: copy.to_owned(),
-        ..v1::RestoreNamespaceRequest::default()
-    };
-    let mut snapshots = SnapshotsClient::new(client.channel(client.any_node()));
-    let begun = snapshots.restore_namespace(request).await;
-    let mut updates = begun.map_err(describe)?.into_inner();
-    while let Some(update) = updates.message().await.map_err(describe)? {
-        if update.state() == v1::RestoreState::Done {
-            return Ok(());
-        }
-    }
-    Err("the stream has ended before the restore".into())
 }

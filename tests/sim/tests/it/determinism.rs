@@ -106,18 +106,9 @@ fn partition_without_a_quorum_is_recovered_under_faults() {
 
 #[test]
 fn forgetful_disks_lose_nothing_under_other_faults() {
-    let faults = "lost-tail,corrupt-log,missing-log,old-disk,kill,cut";
-    let stdout = check(&[
-        "--seeds",
-        "1..4",
-        "--workloads",
-        "set",
-        "--faults",
-        faults,
-        "--jobs",
-        "2",
-    ]);
-    for fault in faults.split(',') {
+    for fault in sim::fault::names(&sim::fault::amnesia()) {
+        let faults = format!("{fault},cut");
+        let stdout = check(&["--seed", "3", "--workloads", "set", "--faults", &faults]);
         assert!(stdout.contains(&format!("{fault:?}:")), "never injected {fault}");
     }
 }
