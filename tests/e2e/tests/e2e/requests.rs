@@ -72,10 +72,10 @@ impl Fixture {
         })
     }
 
-    /// Posts to `/` with an idempotency key and further header lines, and returns the status and the body.
+    /// Posts with an idempotency key and further header lines, and returns the status and the body.
     fn post(&self, key: &str, headers: &str) -> Result<(u16, String)> {
         let headers = format!("Idempotency-Key: {key}\r\nContent-Length: 0\r\n{headers}");
-        http::request(&self.balancers[0].1, "POST /", &headers, TIMEOUT)
+        http::request(&self.balancers[0].1, "POST /slow/0", &headers, TIMEOUT)
     }
 
     /// Waits until the instance has started `begun` slow requests, and returns its process id.
@@ -150,8 +150,8 @@ async fn request_of_format_15_finishes_and_does_not_run_again() -> Result<()> {
     let options = holdfast_client::Options::default();
     let mut kv =
         holdfast_client::connect_kv(fixture.cluster.endpoints(), "requests.7.default.hello", options).await?;
-    // `POST /` with the headers `host`, `idempotency-key` and `cookie`.
-    let request = b"\x0a\x04POST\x12\x01/\x1a\x11\x0a\x04host\x12\x09127.0.0.1\
+    // `POST /slow/0` with the headers `host`, `idempotency-key` and `cookie`.
+    let request = b"\x0a\x04POST\x12\x07/slow/0\x1a\x11\x0a\x04host\x12\x09127.0.0.1\
         \x1a\x16\x0a\x0fidempotency-key\x12\x03old\x1a\x0d\x0a\x06cookie\x12\x03ann";
     kv.put("open/old", request.to_vec(), None).await?;
     let mut done = until("the request is complete", TIMEOUT, || async {

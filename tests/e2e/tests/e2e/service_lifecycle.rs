@@ -226,7 +226,7 @@ async fn assert_instances(program: &Cli) -> Result<()> {
         0,
         &["instance 1 is stopping; its ordinal, host and data are kept"],
     )?;
-    is(&["1 0 offline", "1 1 put offline 2 1 ready"]).await?;
+    is(&["1 0 offline", "1 host-a put offline 2 1 ready"]).await?;
     let done = program.json("instance online web 1")?;
     ensure!(done["instance"] == 1 && done["done"] == "online", "{done}");
     is(&["1 0 ready", "2 1 ready"]).await?;
