@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn power_loss_after_wipe_restores_nothing() {
+    fn power_loss_after_settling_restores_nothing() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let [behind, kept] = ["behind", "kept"].map(|name| dir.path().join(name));
         for parent_dir in [&behind, &kept] {
@@ -495,13 +495,12 @@ mod tests {
         }
         let files = FaultyFs::new(behind.clone(), kept.clone(), DiskFaults::new(1, 1));
         files.remove(ROOT, OsStr::new("removed")).expect("remove");
-        files.wipe().expect("wipe");
-        // Without the wipe, a power loss would undo the unsynced removal.
+        files.settle().expect("settle");
+        // Otherwise a power loss would undo the unsynced removal.
         for seed in 0..8 {
             assert_eq!(files.lose_power(&mut RandomStream::named(seed, "loss")), (0, 0));
         }
-        for parent_dir in [&behind, &kept] {
-            assert_eq!(std::fs::read_dir(parent_dir).expect("list directory").count(), 0);
-        }
+        let count = |parent_dir: &Path| std::fs::read_dir(parent_dir).expect("list directory").count();
+        assert_eq!((count(&behind), count(&kept)), (1, 0));
     }
 }
