@@ -10,6 +10,7 @@
 //! DATA/joining    the incarnation of a pending join, so that a retry gets the same node id
 //! DATA/boots      number of process starts; incremented and synced before any Raft message is sent
 //! DATA/stopped    the boot and the log's sequence number at the last clean stop
+//! DATA/outdated   exists from when peers find the directory to be an older copy until its log is replaced
 //! DATA/first      pending work of the first start: bootstrap the cluster, or open the assigned meta replica
 //! DATA/peers      last known peer addresses, for a start at which the map is unreadable
 //! DATA/log-made   exists once the Raft log has been created

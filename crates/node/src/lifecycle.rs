@@ -281,6 +281,11 @@ fn spawn_kernel_tasks(
 ) {
     let boots = local.boots;
     let own = bootstrap::node_record(&local);
+    // A copy at another address may run beside its original.
+    let is_in_place = core
+        .map()
+        .node(own.id)
+        .is_some_and(|recorded| recorded.peer_address == own.peer_address);
     tasks.spawn(bootstrap::run(core.clone(), data.clone(), local, stop.clone()));
     let peers = peers::run(core.clone(), data.clone(), own);
     let replicas = replicas::run(core.clone(), data.clone());
@@ -309,15 +314,18 @@ fn spawn_kernel_tasks(
         core.clone(),
         data.clone(),
         boots,
+        is_in_place,
         stop.clone(),
     ));
 }
 
-/// Terminates the process if its peers reject its identity. `boots` is the number of this start.
+/// Terminates the process if its peers reject its identity. `boots` is the number of this start. An older copy of the
+/// directory that `is_in_place` of its original is rebuilt by the peers at its next start.
 async fn exit_on_identity_rejection(
     core: Arc<Core>,
     data: Arc<DataDir>,
     boots: u64,
+    is_in_place: bool,
     stop: CancellationToken,
 ) {
     let mut refusal = core.raft().fatal_refusal();
@@ -325,13 +333,22 @@ async fn exit_on_identity_rejection(
         () = stop.cancelled() => return,
         Ok(text) = refusal.wait_for(Option::is_some) => text.clone().unwrap_or_default(),
     };
-    // Otherwise a supervisor's restarts would raise the counter until the copy is accepted.
-    if core.raft().is_older_copy()
-        && let Err(error) = data.set_boots(boots - 1)
-    {
-        tracing::error!(%error, "failed to reset the boot counter");
+    if !core.raft().is_older_copy() {
+        return core.fatal(&text);
     }
-    core.fatal(&text);
+    let (recorded, advice) = if is_in_place {
+        (
+            data.mark_outdated(boots),
+            "; start it again, and the other controllers will rebuild it",
+        )
+    } else {
+        // Otherwise a supervisor's restarts would raise the counter until the copy is accepted.
+        (data.set_boots(boots - 1), "")
+    };
+    if let Err(error) = recorded {
+        tracing::error!(%error, "failed to record that the data directory is an older copy");
+    }
+    core.fatal(&format!("{text}{advice}"));
 }
 
 fn make_core(

@@ -65,6 +65,7 @@ pub(crate) async fn open_or_replace(
     // The meta replica of a first start would be opened again under its id.
     data.finish_first_start()?;
     on_disk(host, |disk| disk.set_stores_aside()).await?;
+    data.clear_outdated()?;
     tracing::warn!(
         "moved the damaged stores to `damaged` in the data directory, until their replicas are replaced"
     );
@@ -77,6 +78,12 @@ async fn open_intact(
     data: &DataDir,
     identity: &Identity,
 ) -> Result<Result<Stores, String>, StartError> {
+    if data.is_outdated()? {
+        return Ok(Err(format!(
+            "{} is an older copy of this node's directory",
+            data.path().display()
+        )));
+    }
     match data.check_log() {
         Err(missing @ IdentityError::LogMissing(_)) => return Ok(Err(missing.to_string())),
         checked => checked?,

@@ -1,9 +1,12 @@
-//! The record of a node's last clean stop.
+//! What a node records about its log for its next start: a clean stop, or that the directory is an older copy.
 
 use super::file::Record;
 use super::{DataDir, IdentityError};
 
 const NAME: &str = "stopped";
+const OUTDATED: &str = "outdated";
+/// More starts than an older copy of a directory is likely to have missed.
+const MISSED_BOOTS: u64 = 1 << 20;
 
 /// What a process wrote after it had closed its replicas, all of which were confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -30,6 +33,21 @@ impl DataDir {
         record.set("boots", stop.boots);
         record.set("log", stop.log_sequence);
         self.write(NAME, &record)
+    }
+
+    /// Makes the next start replace the log. Peers may then accept this node again, so its boot counter jumps past theirs.
+    pub(crate) fn mark_outdated(&self, boots: u64) -> Result<(), IdentityError> {
+        self.write(OUTDATED, &Record::new(OUTDATED))?;
+        self.set_boots(boots.saturating_add(MISSED_BOOTS))
+    }
+
+    pub(crate) fn is_outdated(&self) -> Result<bool, IdentityError> {
+        Ok(self.read(OUTDATED)?.is_some())
+    }
+
+    /// Must follow the replacement of the log.
+    pub(crate) fn clear_outdated(&self) -> Result<(), IdentityError> {
+        self.remove(OUTDATED)
     }
 
     /// Forgets what was recorded about a log that is being replaced.
