@@ -46,6 +46,8 @@ impl Document {
                 format!("the file is larger than {} MiB", FILE_BYTES >> 20),
             ));
         }
+        // TOML would keep the carriage returns in a script of several lines, where a shell takes them for part of a word.
+        let text = &*text.replace("\r\n", "\n");
         let index = Arc::new(LineIndex::new(text));
         let mut trees = match syntax {
             Syntax::Toml => vec![toml::load(text, &index)?],

@@ -32,10 +32,7 @@ fn convert(
     let typed = text.get(value.span()).unwrap_or_default();
     let out_of_range = || FieldError::at(line, format!("{typed} is out of range"));
     Ok(match value.get_ref() {
-        DeValue::String(string) => {
-            let string = with_unix_newlines(path, typed).unwrap_or_else(|| string.to_string());
-            Node::scalar(&string, string.as_str())
-        }
+        DeValue::String(string) => Node::scalar(string, &**string),
         DeValue::Integer(number) => {
             let number = i64::from_str_radix(number.as_str(), number.radix());
             Node::scalar(typed, number.map_err(|_| out_of_range())?)
@@ -65,15 +62,4 @@ fn convert(
             Node::Table(fields.collect::<Result<_, FieldError>>()?)
         }
     })
-}
-
-/// Parses a multi-line TOML string as if the file had Unix line endings, because a shell takes a carriage return
-/// for part of a word. Returns `None` if it has none, and for the values in which the first release kept them.
-fn with_unix_newlines(path: &str, typed: &str) -> Option<String> {
-    let is_newer = ["components.", "setup", "overrides"]
-        .iter()
-        .any(|start| path.starts_with(start));
-    let applies = is_newer || ["command", "readiness.exec"].contains(&path);
-    let unix = (applies && typed.contains("\r\n")).then(|| typed.replace("\r\n", "\n"))?;
-    DeValue::parse(&unix).ok()?.get_ref().as_str().map(str::to_owned)
 }

@@ -168,6 +168,9 @@ fn scripts_and_templates_have_unix_line_endings() {
     assert_eq!(spec, parse(&unix, Toml).expect("valid").spec);
     let component = spec.components[0].spec.as_ref().expect("set");
     assert_eq!(component.files["a"].template, "c\r\n\nd");
+    let plain = "name = 'a'\ncommand = ['sh', '-c', '''\nset -e\ntrue\n''']\n";
+    let saved_on_windows = parse(&plain.replace('\n', "\r\n"), Toml).expect("valid").spec;
+    assert_eq!(saved_on_windows, parse(plain, Toml).expect("valid").spec);
 }
 
 #[test]

@@ -54,6 +54,9 @@ struct Plan {
     /// Whether the service is new.
     created: bool,
     changes: Vec<Change>,
+    /// Whether the stored specification stays exactly as it is. A file may express the same in another way.
+    #[serde(skip)]
+    is_identical: bool,
     /// Whether running instances are replaced.
     replaces: bool,
     #[serde(skip)]
@@ -76,6 +79,7 @@ impl Plan {
             name: service.name.clone(),
             created: response.before.is_none(),
             changes,
+            is_identical: before == after,
             replaces: response.replaces,
             strategy: strategy(&after),
             dry_run: true,
@@ -108,6 +112,12 @@ impl Plan {
     /// Renders a summary line and the changed fields.
     fn changes_table(&self, output: &Output) -> String {
         let service = self.service();
+        if self.is_empty() && !self.is_identical {
+            return format!(
+                "service {service} changes in no field, and is stored anew as version {}",
+                self.version
+            );
+        }
         if self.is_empty() {
             return format!("service {service} is unchanged at version {}", self.version);
         }
@@ -496,5 +506,23 @@ mod tests {
         );
         let same = spec(|spec| spec.launch.as_mut().expect("set").command.push("true".to_owned()));
         check(Some(same), false, "service team-a/web is unchanged at version 3");
+    }
+
+    #[test]
+    fn plan_announces_a_version_that_changes_no_field() {
+        let with = |spread_by: &str, spread: Vec<String>| {
+            Some(spec(|spec| {
+                let placement = spec.placement.get_or_insert_default();
+                (placement.spread_by, placement.spread) = (spread_by.to_owned(), spread);
+            }))
+        };
+        let response = v1::ApplyServiceResponse {
+            version: 2,
+            before: with("zone", Vec::new()),
+            spec: with("", vec!["zone".to_owned()]),
+            ..Default::default()
+        };
+        let table = Plan::new(&"web".parse().expect("a name"), response).table(&Output::new(Format::Table));
+        assert!(table.ends_with("is stored anew as version 2"), "{table}");
     }
 }
