@@ -65,7 +65,8 @@ class FakeAgent:
                     )
                     for order in message.orders.orders
                 ]
-                report = pb.HostFacts(space=message.orders.space, instances=instances)
+                orders = message.orders
+                report = pb.HostFacts(space=orders.space, instances=instances, erased=orders.erase)
                 for outbox in self.outboxes:
                     outbox.put(pb.FromHost(facts=report))
 
