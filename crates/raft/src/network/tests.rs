@@ -19,7 +19,8 @@ use testkit::{MemoryNet, Wait, eventually, virtual_env};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tonic::Status;
-use types::{BootId, ClusterId, ClusterVersion, Incarnation, NodeId, PartitionId, ReplicaId, Slot};
+use types::epoch::{CLUSTER_VERSION, CLUSTER_VERSION_OLDEST};
+use types::{BootId, ClusterId, Incarnation, NodeId, PartitionId, ReplicaId, Slot};
 
 use super::receive::SnapshotReceiver;
 use crate::convert;
@@ -322,8 +323,8 @@ async fn forger(nodes: &[Process]) -> Arc<Peers> {
         incarnation: Incarnation(1),
         boot: BootId(1),
         boots: 1,
-        version: ClusterVersion(1),
-        oldest: ClusterVersion(1),
+        version: CLUSTER_VERSION,
+        oldest: CLUSTER_VERSION_OLDEST,
         address: "127.0.0.1:1".into(),
     };
     let carrier = Arc::new(GrpcTransport::new(Arc::new(MemoryNet)));

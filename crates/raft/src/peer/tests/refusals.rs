@@ -75,7 +75,7 @@ fn refusals_name_the_rule_on_both_sides() {
             1,
             vec![],
             "version",
-            true,
+            false,
         ),
     ];
     for (identity, dial_as, removed, text, stops) in cases {
