@@ -151,7 +151,7 @@ enum Part {
     Throughput,
     /// Puts and gets with five voters, compared with five etcd members.
     Voters,
-    /// Puts and durable calls with three voters, compared with the --released binary.
+    /// Puts, a restart of all controllers and durable calls, compared with the --released binary.
     Release,
     /// Puts and gets with mutual TLS and authorization, compared with plaintext and with etcd.
     Security,
@@ -185,6 +185,8 @@ enum Part {
     Replica,
     /// Impact on clients of rebuilding a lost controller's 1 GB.
     Rebuild,
+    /// Time to replace a replica of 1 GB whose controller's log is damaged, compared with a lost one.
+    Heal,
     /// Pauses, failures and memory use while namespaces move, and the impact on other clients.
     Moves,
     /// Put rate with the log archive, and the writes that the loss of a whole cluster loses.
@@ -293,7 +295,7 @@ impl Part {
         match self {
             Part::Throughput => measure::throughput::run(options).await,
             Part::Voters => measure::voters::five(options).await,
-            Part::Release => measure::voters::against_release(options).await,
+            Part::Release => measure::release::run(options).await,
             Part::Security => measure::security::run(options).await,
             Part::Values => measure::curves::value_curve(options).await,
             Part::Partitions => measure::curves::partition_curve(options).await,
@@ -310,6 +312,7 @@ impl Part {
             Part::SnapshotsLarge => measure::snapshots::permits::large(options).await,
             Part::Replica => measure::snapshots::replica::run(options).await,
             Part::Rebuild => measure::snapshots::rebuild::run(options).await,
+            Part::Heal => measure::snapshots::heal::run(options).await,
             Part::Moves => measure::snapshots::moves::run(options).await,
             Part::Archive => measure::snapshots::archive::run(options).await,
             Part::Scaling => measure::scaling::run(options).await,

@@ -7,6 +7,7 @@ pub mod failover;
 pub mod idle;
 pub mod listing;
 pub mod overload;
+pub mod release;
 pub mod restart;
 pub mod scaling;
 pub mod security;

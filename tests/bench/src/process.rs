@@ -65,6 +65,19 @@ pub async fn wait_exited(pid: u32, limit: Duration) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Kills the processes together, and returns what restarts them once all have exited.
+pub async fn kill_all(pids: &[u32]) -> anyhow::Result<Vec<LaunchCommand>> {
+    let launches = pids.iter().map(|pid| LaunchCommand::from_pid(*pid));
+    let launches = launches.collect::<anyhow::Result<_>>()?;
+    for pid in pids {
+        signal(*pid, Signal::KILL)?;
+    }
+    for pid in pids {
+        wait_exited(*pid, Duration::from_secs(10)).await?;
+    }
+    Ok(launches)
+}
+
 /// CPU time used so far, in seconds.
 pub fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("read /proc/PID/stat")?;

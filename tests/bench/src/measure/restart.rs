@@ -9,10 +9,9 @@ use tokio::time::Instant;
 use super::{Keys, Namespace, create_namespaces, write_keys};
 use crate::kv::Connection;
 use crate::load::{VALUE_BYTES, key};
-use crate::process::{self, LaunchCommand, Signal};
 use crate::report::{Row, Section, medians};
 use crate::system::{Kind, System};
-use crate::{Options, profile, progress};
+use crate::{Options, process, profile, progress};
 
 /// Average number of namespaces per partition, chosen so that nearly every partition gets one.
 const NAMESPACES_PER_PARTITION: usize = 3;
@@ -64,9 +63,7 @@ pub(super) async fn measure(
     let mut linearizable_s = Vec::new();
     let mut restarted = Vec::new();
     for (pid, endpoint) in system.pids.iter().zip(&system.endpoints).take(options.rounds) {
-        let launch = LaunchCommand::from_pid(*pid)?;
-        process::signal(*pid, Signal::KILL)?;
-        process::wait_exited(*pid, Duration::from_secs(10)).await?;
+        let launch = process::kill_all(&[*pid]).await?.remove(0);
         let started = Instant::now();
         let log = std::env::temp_dir().join(format!("bench-{pid}-restarted.log"));
         let child = launch.start(&log)?;

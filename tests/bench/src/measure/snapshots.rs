@@ -3,6 +3,7 @@
 
 pub mod archive;
 mod copy;
+pub mod heal;
 mod memory;
 pub mod moves;
 pub mod permits;

@@ -1,28 +1,28 @@
-//! What the number of voters costs: five voters against five etcd members, and three against the last release that had
-//! no other number. As in `throughput`, all systems stay up and take each load in alternating rounds.
+//! What the number of voters costs: five voters against five etcd members. As in `throughput`, all systems stay up and
+//! take each load in alternating rounds.
 
 use anyhow::{Context, ensure};
-use types::limits::{DEFAULT_PARTITIONS, HIGH_REPLICATION_FACTOR};
+use types::limits::HIGH_REPLICATION_FACTOR;
 
+use super::median;
 use super::throughput::leader_first;
-use super::{entities, median};
 use crate::load::{self, Load, Operation};
-use crate::report::{Section, medians, row};
-use crate::system::{DEFAULT_CLUSTER, Kind, NODES, Setup, System};
+use crate::report::{Section, medians};
+use crate::system::{DEFAULT_CLUSTER, Kind, System};
 use crate::{Options, progress};
 
 /// Enough clients to saturate each system.
-const CLIENTS: usize = 256;
+pub(super) const CLIENTS: usize = 256;
 
 /// A running system that holds the load's keys.
-struct Contender {
-    system: System,
+pub(super) struct Contender {
+    pub system: System,
     /// Client endpoints, starting with the leader's.
-    endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
 }
 
 impl Contender {
-    async fn new(system: System, kind: Kind) -> anyhow::Result<Contender> {
+    pub async fn new(system: System, kind: Kind) -> anyhow::Result<Contender> {
         load::fill(&system.endpoints, load::KEYS).await?;
         let endpoints = leader_first(&system, kind).await?;
         Ok(Contender { system, endpoints })
@@ -30,12 +30,11 @@ impl Contender {
 }
 
 /// Returns each contender's rate in each round.
-async fn rates(
+pub(super) async fn rates(
     options: &Options,
     contenders: &[Contender],
-    operation: Operation,
+    load: Load,
 ) -> anyhow::Result<Vec<Vec<f64>>> {
-    let load = Load::closed_loop(operation, CLIENTS);
     let mut rates = vec![Vec::new(); contenders.len()];
     for _ in 0..options.rounds {
         for (contender, rates) in contenders.iter().zip(&mut rates) {
@@ -44,11 +43,11 @@ async fn rates(
             rates.push(measured.rate);
         }
     }
-    progress(format!("  {operation:?}: {rates:.0?} per second"));
+    progress(format!("  {:?}: {rates:.0?} per second", load.operation));
     Ok(rates)
 }
 
-async fn stop(contenders: Vec<Contender>) -> anyhow::Result<()> {
+pub(super) async fn stop(contenders: Vec<Contender>) -> anyhow::Result<()> {
     for contender in contenders {
         contender.system.stop().await?;
     }
@@ -66,7 +65,7 @@ pub async fn five(options: &Options) -> anyhow::Result<Section> {
     }
     let mut rows = Vec::new();
     for (name, operation) in [("put", Operation::Put), ("get", Operation::Get)] {
-        let rates = rates(options, &contenders, operation).await?;
+        let rates = rates(options, &contenders, Load::closed_loop(operation, CLIENTS)).await?;
         let fastest = rates[1..]
             .iter()
             .max_by(|a, b| median(a.to_vec()).total_cmp(&median(b.to_vec())));
@@ -86,38 +85,4 @@ pub async fn five(options: &Options) -> anyhow::Result<Section> {
             .to_owned(),
         rows,
     })
-}
-
-/// Compares the puts and the durable calls of a cluster with those of the `--released` binary.
-pub async fn against_release(options: &Options) -> anyhow::Result<Section> {
-    let released = options.released.clone().context("this part needs --released")?;
-    progress(format!("release: compare with {}", released.display()));
-    let mut contenders = Vec::new();
-    for program in [None, Some(released.clone())] {
-        let setup = Setup {
-            program,
-            ..Setup::new(NODES, DEFAULT_PARTITIONS)
-        };
-        let system = System::start_holdfast(options, &setup).await?;
-        contenders.push(Contender::new(system, DEFAULT_CLUSTER).await?);
-    }
-    let rates = rates(options, &contenders, Operation::Put).await?;
-    stop(contenders).await?;
-    let ratio = median(rates[0].clone()) / median(rates[1].clone());
-    let calls = entities::against_release(options, &released).await?;
-    let mut section = Section {
-        title: "Three voters against the release".to_owned(),
-        note: format!(
-            "A default cluster of this build and one of the release take the puts of {CLIENTS} clients in alternating rounds. \
-             Durable calls are those of `entities`, with this build's member and callers on both clusters. \
-             Command: `make bench ONLY=release`."
-        ),
-        rows: vec![
-            medians("put, three voters", "/s", &rates[0], &[]),
-            medians("put, three voters, the release", "/s", &rates[1], &[]),
-            row("put, three voters, relative to the release", "x", ratio),
-        ],
-    };
-    section.rows.extend(calls);
-    Ok(section)
 }

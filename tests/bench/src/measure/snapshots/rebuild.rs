@@ -21,7 +21,8 @@ use crate::system::{NODES, Setup, System};
 use crate::{Options, progress};
 
 /// A rebuild yields to clients, so it may take long.
-const REBUILD_WAIT: Wait = Wait::up_to(Duration::from_secs(3600)).every(Duration::from_millis(500));
+pub(super) const REBUILD_WAIT: Wait =
+    Wait::up_to(Duration::from_secs(3600)).every(Duration::from_millis(500));
 
 /// Loses a controller of a new cluster in each round.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
@@ -62,7 +63,7 @@ async fn holders(system: &System, partition: PartitionId) -> anyhow::Result<Vec<
 }
 
 /// Fills a partition. Returns it, and a node that has a replica of it but none of the clients' partition.
-async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(PartitionId, u64)> {
+pub(super) async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(PartitionId, u64)> {
     unschedule(system).await?;
     let cluster = client_of(system)?;
     cluster.set_frozen(true).await?;
@@ -95,7 +96,7 @@ async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(PartitionId, 
 }
 
 /// Lets the cluster give up on the victim, and waits until its replica has left, which the new one must have caught up for.
-async fn rebuild(system: &System, partition: PartitionId, victim: u64) -> anyhow::Result<()> {
+pub(super) async fn rebuild(system: &System, partition: PartitionId, victim: u64) -> anyhow::Result<()> {
     client_of(system)?
         .set_replication(None, Some(REPLACE_AFTER_MIN_MS))
         .await?;
