@@ -308,7 +308,7 @@ impl World {
         )
     }
 
-    /// Whether a node may lose data: none has done so for good, and no disk is forgetful.
+    /// Whether a node may lose data: none has done so permanently, and no disk is forgetful.
     pub fn may_lose_data(&self) -> bool {
         !self.has_lost_data && self.is_every_disk_whole()
     }

@@ -107,7 +107,7 @@ fn missing_text(expected: Expected) -> String {
         Expected::Nothing | Expected::NewRepository => "not found".to_owned(),
     };
     format!(
-        "{what}; mount it or correct snapshots.repository, or start anew with `holdfast snapshot create --new-repository`"
+        "{what}; mount it or correct snapshots.repository, or start over with `holdfast snapshot create --new-repository`"
     )
 }
 

@@ -99,7 +99,7 @@ impl Service {
         Ok(())
     }
 
-    /// Returns the command for a rollback. A version that has a retired value of a secret is applied anew, with the value that
+    /// Returns the command for a rollback. A version that has a retired value of a secret is applied again, with the value that
     /// replaced it. Rejects a version whose instances could not start, because one of its secrets was deleted.
     pub(super) async fn rollback_change(
         &self,

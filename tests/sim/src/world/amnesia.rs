@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Begins the invariants anew, because committed entries are about to be lost for good. `holder` still has them.
+    /// Resets the invariants, because committed entries are about to be lost permanently. `holder` still has them.
     /// The caller must check what happens to that controller, and to the snapshots of the abandoned history.
     pub fn abandon_history(&mut self, holder: Option<usize>) {
         self.trace.note("the history is abandoned");

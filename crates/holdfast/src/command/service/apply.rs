@@ -114,7 +114,7 @@ impl Plan {
         let service = self.service();
         if self.is_empty() && !self.is_identical {
             return format!(
-                "service {service} changes in no field, and is stored anew as version {}",
+                "service {service} changes in no field, and is stored again as version {}",
                 self.version
             );
         }
@@ -523,6 +523,6 @@ mod tests {
             ..Default::default()
         };
         let table = Plan::new(&"web".parse().expect("a name"), response).table(&Output::new(Format::Table));
-        assert!(table.ends_with("is stored anew as version 2"), "{table}");
+        assert!(table.ends_with("is stored again as version 2"), "{table}");
     }
 }
