@@ -67,7 +67,7 @@ for name in "${names[@]}"; do
         hint-by-term) tiers=(--messages) ;;
         stale-policy-trusted) workloads=(--workloads revocation) ;;
         lost-tail-trusted | cold-start-skipped) tiers=("") workloads=(--workloads amnesia) ;;
-        fork-ignored) tiers=("") workloads=(--workloads fork) ;;
+        fork-ignored | term-reused) tiers=("") workloads=(--workloads fork) ;;
         lineage-unchecked) tiers=("") workloads=(--workloads lineage) ;;
         wrong-clock-trusted) tiers=("") workloads=(--workloads clocks) ;;
         promoted-unfenced | restart-trusted | laggard-promoted) tiers=() tests=(planner components::tests) ;;

@@ -134,7 +134,7 @@ pub struct RaftConfig {
     pub election_min_ms: u64,
     /// Maximum election timeout, in milliseconds. It must exceed `election_min_ms`. Default: 1150.
     pub election_max_ms: u64,
-    /// How long voters that have all just started after an unclean stop wait for the missing ones before they elect a
+    /// How long voters that have all just restarted wait for the missing ones before they elect a
     /// leader, in milliseconds. A missing one may have writes that a rolled-back disk has lost. Default: 60000.
     pub cold_start_wait_ms: u64,
     /// Number of applied entries at which a replica's log is purged. A lower value saves disk space, but a

@@ -1,23 +1,27 @@
 //! Monitors the data disk's free space and latency.
 //!
 //! When free space falls below the reserve, partitions led here reject writes that add data, leadership moves
-//! away, and an alarm is raised. The condition clears once free space exceeds the reserve by a margin, so
-//! that it does not flap. When the disk is slow, leadership also moves away if another node is faster.
+//! away, and an alarm is raised. The condition clears once free space exceeds the reserve by a margin, or
+//! has exceeded it for a while, so that it does not flap. When the disk is slow, leadership also moves away if another node is faster.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use storage::PartitionStores;
 
 /// Interval between measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of consecutive measurements above the reserve after which no margin is needed. A small disk may never reach it.
+const STEADY_MEASUREMENTS: u32 = 40;
 
 /// The state of this node's disk.
 pub struct DiskGuard {
     reserve_bytes: u64,
     free_bytes: AtomicU64,
     full: AtomicBool,
+    /// Number of consecutive measurements above the reserve.
+    steady: AtomicU32,
     slow: AtomicBool,
     rejected_writes: AtomicU64,
 }
@@ -29,6 +33,7 @@ impl DiskGuard {
             reserve_bytes,
             free_bytes: AtomicU64::new(u64::MAX),
             full: AtomicBool::new(false),
+            steady: AtomicU32::new(0),
             slow: AtomicBool::new(false),
             rejected_writes: AtomicU64::new(0),
         }
@@ -40,7 +45,13 @@ impl DiskGuard {
         let was_full = self.full.load(Ordering::Relaxed);
         let margin = (self.reserve_bytes / 2).min(types::limits::DISK_MARGIN_BYTES);
         let resume_at = self.reserve_bytes.saturating_add(margin);
-        let full = if was_full {
+        let steady = if free_bytes < self.reserve_bytes {
+            0
+        } else {
+            self.steady.load(Ordering::Relaxed).saturating_add(1)
+        };
+        self.steady.store(steady, Ordering::Relaxed);
+        let full = if was_full && steady < STEADY_MEASUREMENTS {
             free_bytes < resume_at
         } else {
             free_bytes < self.reserve_bytes
@@ -138,5 +149,15 @@ mod tests {
                 "{free} free"
             );
         }
+    }
+
+    #[test]
+    fn recovers_within_the_margin_once_the_space_is_steady() {
+        let guard = DiskGuard::new(100);
+        for _ in 0..2 {
+            guard.measure(99);
+            assert!((1..STEADY_MEASUREMENTS).all(|_| !guard.measure(120)) && guard.is_full());
+        }
+        assert!(guard.measure(120) && !guard.is_full());
     }
 }

@@ -9,7 +9,7 @@
 //! DATA/identity   cluster id, node id and incarnation; written once, by init, join or restore
 //! DATA/joining    the incarnation of a pending join, so that a retry gets the same node id
 //! DATA/boots      number of process starts; incremented and synced before any Raft message is sent
-//! DATA/stopped    the boot and the log's sequence number at the last clean stop
+//! DATA/stopped    the log's sequence number at the last clean stop
 //! DATA/outdated   exists from when peers find the directory to be an older copy until its log is replaced
 //! DATA/first      pending work of the first start: bootstrap the cluster, or open the assigned meta replica
 //! DATA/peers      last known peer addresses, for a start at which the map is unreadable
@@ -42,7 +42,6 @@ use storage::Disk;
 use storage::rocks::{DirDisk, Options};
 use types::{ClusterId, Incarnation, NodeId, ReplicaId};
 
-pub(crate) use clean_stop::CleanStop;
 use file::Record;
 pub use stopped::StoppedNode;
 
@@ -350,7 +349,8 @@ impl DataDir {
     /// Fails if the Raft log was created and is now missing. It held the votes, so this node must never vote
     /// again.
     pub fn check_log(&self) -> Result<(), IdentityError> {
-        let created = self.read("log-made")?.is_some();
+        // The marker may have been deleted along with the log.
+        let created = self.read("log-made")?.is_some() || self.first_start()?.is_none();
         if created && !self.disk.has_log() {
             Err(IdentityError::LogMissing(self.path().to_owned()))
         } else {

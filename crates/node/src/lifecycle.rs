@@ -79,7 +79,6 @@ pub struct Node {
     tasks: TaskTracker,
     stop: CancellationToken,
     data: Arc<DataDir>,
-    boots: u64,
 }
 
 impl Node {
@@ -183,7 +182,6 @@ impl Node {
             tasks,
             stop,
             data,
-            boots,
         })
     }
 
@@ -217,10 +215,8 @@ impl Node {
         self.stop.cancel();
         self.tasks.close();
         let _ = tokio::time::timeout(limit, self.tasks.wait()).await;
-        let is_confirmed = standing::is_confirmed(&self.core);
         match tokio::time::timeout(limit, self.core.raft().shutdown()).await {
-            Ok(()) if is_confirmed => standing::record_clean_stop(&self.core, &self.data, self.boots),
-            Ok(()) => {}
+            Ok(()) => standing::record_clean_stop(&self.core, &self.data),
             Err(_) => tracing::warn!("timed out waiting for Raft groups to stop"),
         }
         drop(self.ports);

@@ -1,4 +1,4 @@
-//! Tracks and reports whether this node's replicas can vouch for their logs: after an unclean stop, and after a fork.
+//! Tracks and reports whether this node's replicas can vouch for their logs: after a restart, and after a fork.
 //! See `docs/design/storage.md`.
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use types::injected_bug::{self, InjectedBug};
 
 use crate::config::Config;
 use crate::core::Core;
-use crate::identity::{CleanStop, DataDir, IdentityError};
+use crate::identity::{DataDir, IdentityError};
 
 /// Interval between the checks whether all replicas are confirmed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,28 +27,27 @@ pub(crate) fn cold_start(
     boots: u64,
 ) -> Result<ColdStart, IdentityError> {
     if injected_bug::is_enabled(InjectedBug::LostTailTrusted) {
-        // The start counts as merely unclean.
+        // The start counts as an ordinary restart.
     } else if log.has_lost_tail() {
         return Ok(ColdStart::LostTail);
     }
     if injected_bug::is_enabled(InjectedBug::ColdStartSkipped) {
         return Ok(ColdStart::No);
     }
-    if data.last_clean_stop()?.boots + 1 == boots {
+    if boots == 1 && data.first_start()?.is_some() {
         return Ok(ColdStart::No);
     }
     let wait = Duration::from_millis(config.raft.cold_start_wait_ms);
-    Ok(ColdStart::Unclean { wait })
+    Ok(ColdStart::Restart { wait })
 }
 
-pub(crate) fn is_confirmed(core: &Core) -> bool {
+fn is_confirmed(core: &Core) -> bool {
     core.raft().replicas().iter().all(raft::Replica::is_confirmed)
 }
 
-/// Records a stop after which the next start need not wait. The replicas must have been confirmed, and be closed.
-pub(crate) fn record_clean_stop(core: &Core, data: &DataDir, boots: u64) {
-    let log_sequence = core.raft().stores().log.sequence();
-    if let Err(error) = data.record_clean_stop(CleanStop { boots, log_sequence }) {
+/// Records the log's length, so that the next start notices a shorter one. The replicas must be closed.
+pub(crate) fn record_clean_stop(core: &Core, data: &DataDir) {
+    if let Err(error) = data.record_clean_stop(core.raft().stores().log.sequence()) {
         tracing::warn!(%error, "failed to record the clean stop");
     }
 }
@@ -84,7 +83,7 @@ pub(crate) fn vote_wait(core: &Core) -> Option<String> {
     let (count, missing) = (waits.len(), missing.join(" and "));
     Some(match remaining {
         Some(remaining) => format!(
-            "after an unclean stop, {count} replicas wait another {} s for {missing} before they vote",
+            "after a restart, {count} replicas wait another {} s for {missing} before they vote",
             remaining.as_secs()
         ),
         None => format!(

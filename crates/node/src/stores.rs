@@ -94,7 +94,7 @@ async fn open_intact(
         }
         opened => opened?,
     };
-    let (found, expected) = (stores.log.sequence(), data.last_clean_stop()?.log_sequence);
+    let (found, expected) = (stores.log.sequence(), data.log_sequence_at_clean_stop()?);
     if found < expected {
         let path = data.path().display();
         return Ok(Err(format!(

@@ -1,7 +1,7 @@
 //! Keeps a replica that may have forgotten acknowledged entries from electing a leader that lacks them.
 //!
-//! Raft assumes that a disk remembers. A disk that returns from an earlier copy looks exactly like one that has crashed, so
-//! after an unclean stop a replica asks the other voters where their logs end. Their answers give it a *floor*: a log id
+//! Raft assumes that a disk remembers. A disk that returns from an earlier copy looks exactly like one that has stopped or
+//! crashed, so at each restart a replica asks the other voters where their logs end. Their answers give it a *floor*: a log id
 //! that covers what it may have acknowledged. It then votes only for a candidate whose log reaches the floor, and campaigns
 //! only once its own does. It accepts appends as usual, and is *confirmed* when its log has reached the floor.
 //!
@@ -15,9 +15,13 @@
 //! The last two rows trade safety for availability where nothing suggests a loss. If there was one, [`crate::fork`] finds it.
 //! A log that has dropped its tail is evidence, so such a replica waits without a limit.
 //!
-//! Invariant: this module only withholds votes, so it cannot break Raft's safety.
+//! In those two cases the replica may also have forgotten a term in which it led. If it led in that term again, different
+//! entries would have the same log id, and no fork could be found. It therefore skips many terms before it campaigns.
+//!
+//! Invariant: this module only withholds votes and raises terms, so it cannot break Raft's safety.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,18 +37,22 @@ use crate::network::last_logs::{self, LastLogId, LogEnd};
 use crate::peer::Peers;
 use crate::replica::Group;
 use crate::ticks;
+use crate::types::{Vote, VoteRequest};
 
 /// For how long a voter that was in touch with a leader vouches for its log.
 pub(crate) const WITNESS_TIME: Duration = Duration::from_secs(60);
+/// A replica skips between this many terms and twice as many, which is more than it is likely to have forgotten. The number
+/// is random, because the forgotten terms may include a skip.
+const MIN_SKIPPED_TERMS: u64 = 50_000;
 
 /// What a node knows about the end of its previous process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ColdStart {
-    /// There was none, or it has stopped cleanly with all its replicas confirmed.
+    /// There was none.
     #[default]
     No,
-    /// It was killed, has lost power, or its disk was copied while it ran.
-    Unclean {
+    /// The log is intact, but may be an earlier copy.
+    Restart {
         /// How long replicas wait for the missing voters.
         wait: Duration,
     },
@@ -68,6 +76,9 @@ pub(crate) struct VoteGuard {
     deadline: Option<Instant>,
     /// An entry that a leader has proved the replica to have forgotten. No wait overrides it.
     forgotten: Mutex<LastLogId>,
+    /// Whether the replica may have led in a later term than it remembers.
+    is_term_in_doubt: AtomicBool,
+    opened_at: Instant,
 }
 
 enum State {
@@ -78,20 +89,22 @@ enum State {
 
 impl VoteGuard {
     /// The guard of a replica on a node that started at `started_at`. A replica that seems new needs one too, because the
-    /// disk may predate it.
-    pub(crate) fn new(start: ColdStart, started_at: Instant) -> VoteGuard {
+    /// disk may predate it. It learns its term from a leader, so only one that `has_voted` doubts its own.
+    pub(crate) fn new(start: ColdStart, started_at: Instant, has_voted: bool) -> VoteGuard {
         let waiting = State::Waiting {
             missing: BTreeSet::new(),
         };
         let (state, deadline) = match start {
             ColdStart::No => (State::Confirmed, None),
-            ColdStart::Unclean { wait } => (waiting, Some(started_at + wait)),
+            ColdStart::Restart { wait } => (waiting, Some(started_at + wait)),
             ColdStart::LostTail => (waiting, None),
         };
         VoteGuard {
             state: Mutex::new(state),
             deadline,
             forgotten: Mutex::default(),
+            is_term_in_doubt: AtomicBool::new(has_voted && start != ColdStart::No),
+            opened_at: Instant::now(),
         }
     }
 
@@ -115,6 +128,14 @@ impl VoteGuard {
 
     pub(crate) fn is_confirmed(&self) -> bool {
         matches!(*self.state.lock(), State::Confirmed) || self.has_expired()
+    }
+
+    pub(crate) fn is_term_in_doubt(&self) -> bool {
+        self.is_term_in_doubt.load(Ordering::Relaxed)
+    }
+
+    fn trust_term(&self) {
+        self.is_term_in_doubt.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn wait(&self) -> Option<VoteWait> {
@@ -141,6 +162,9 @@ impl VoteGuard {
             .filter(|other| other.is_leader)
             .map(|leader| leader.last)
             .max();
+        if of_leader.is_some() || missing.is_empty() {
+            self.trust_term();
+        }
         let found = of_leader.or(is_complete.then_some(longest));
         let mut state = self.state.lock();
         // Each floor is enough by itself, and a rising one might never be reached under load.
@@ -157,8 +181,8 @@ impl VoteGuard {
     }
 }
 
-/// Surveys the voters of all replicas that are not confirmed, until the node is dropped.
-pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing) {
+/// Surveys the voters of all replicas that doubt their log or their term, until the node is dropped.
+pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing, rng: Arc<dyn env::Rng>) {
     loop {
         let (Some(groups), Some(peers)) = (groups.upgrade(), peers.upgrade()) else {
             return;
@@ -174,7 +198,7 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
             timing.tick()
         };
         let ends = query_voters(&peers, &surveys, timing).await;
-        surveys.iter().for_each(|survey| survey.conclude(&ends));
+        join_all(surveys.iter().map(|survey| survey.conclude(&ends, &*rng))).await;
         let opened = groups.opened();
         drop((groups, peers));
         tokio::select! {
@@ -189,6 +213,7 @@ struct Survey {
     /// Weak, so that the replica can be closed meanwhile.
     group: Weak<Group>,
     partition: PartitionId,
+    is_voter: bool,
     others: Vec<(ReplicaId, NodeId)>,
 }
 
@@ -197,7 +222,8 @@ impl Survey {
     fn new(group: &Arc<Group>) -> Option<Survey> {
         let server = group.server.borrow_watched();
         let membership = server.membership_config.membership();
-        if group.vote_guard.is_confirmed() || membership.voter_ids().next().is_none() {
+        let is_settled = group.vote_guard.is_confirmed() && !group.may_reuse_term();
+        if is_settled || membership.voter_ids().next().is_none() {
             return None;
         }
         let others = membership.voter_ids().filter(|voter| *voter != group.replica.0);
@@ -205,11 +231,12 @@ impl Survey {
         Some(Survey {
             group: Arc::downgrade(group),
             partition: group.partition,
+            is_voter: membership.voter_ids().any(|voter| voter == group.replica.0),
             others: others.filter_map(located).collect(),
         })
     }
 
-    fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>) {
+    async fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>, rng: &dyn env::Rng) {
         let Some(group) = self.group.upgrade() else { return };
         let others = self.others.iter();
         let responses: Vec<LogEnd> = others
@@ -222,7 +249,25 @@ impl Survey {
         group
             .vote_guard
             .observe(group.last_log(), &responses, missing.collect());
+        // A higher term deposes a leader, so one that exists must have had the chance to reach this replica.
+        let is_leaderless =
+            !responses.is_empty() && group.vote_guard.opened_at.elapsed() >= group.timing.election_max();
+        let is_candidate = self.is_voter && group.vote_guard.allows(group.last_log());
+        if is_leaderless && is_candidate && group.may_reuse_term() {
+            skip_terms(&group, rng.between(MIN_SKIPPED_TERMS, 2 * MIN_SKIPPED_TERMS)).await;
+        }
         ticks::update_election_timer(&group, Instant::now());
+    }
+}
+
+/// Raises the replica's term by a vote for no replica. If openraft refuses that, the next survey tries again.
+async fn skip_terms(group: &Group, count: u64) {
+    let term = group.log.vote().map_or(0, |vote| vote.leader_id.term) + count;
+    let last_log = group.raft.data_metrics().borrow_watched().last_log;
+    let request = VoteRequest::new(Vote::new(term, 0), last_log);
+    let response = group.raft.vote(request).await;
+    if response.is_ok_and(|response| response.vote_granted) {
+        group.vote_guard.trust_term();
     }
 }
 

@@ -154,8 +154,10 @@ injected_bugs! {
     HintByTerm = "hint-by-term",
     /// A node whose log has dropped its tail waits for its peers no longer than after any crash.
     LostTailTrusted = "lost-tail-trusted",
-    /// After an unclean stop, replicas vote without waiting for the missing voters.
+    /// After a restart, replicas vote without waiting for the missing voters.
     ColdStartSkipped = "cold-start-skipped",
+    /// A replica that has not heard from all voters campaigns in a term that its disk may have forgotten.
+    TermReused = "term-reused",
     /// A replica follows a leader that lacks an entry which the replica has committed.
     ForkIgnored = "fork-ignored",
     /// A snapshot job uses a repository that holds another history of the cluster.

@@ -184,7 +184,7 @@ pub const SESSION_TTL_MS: u64 = 15 * 60 * 1000;
 /// Free space on the data disk below which writes are rejected, in bytes. It is the default of
 /// `limits.disk_reserve_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;
-/// Maximum free space above the disk reserve that is required before writes resume, in bytes. The actual
+/// Maximum free space above the disk reserve that is required for writes to resume at once, in bytes. The actual
 /// margin is half the reserve if that is smaller.
 pub const DISK_MARGIN_BYTES: u64 = 128 * 1024 * 1024;
 /// Default number of voting replicas per partition, if the cluster has enough nodes.

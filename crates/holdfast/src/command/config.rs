@@ -222,7 +222,7 @@ const COMMENTS: &[(&str, &str)] = &[
     ("election_max_ms", "Maximum election timeout, in milliseconds."),
     (
         "cold_start_wait_ms",
-        "How long a majority that starts after an unclean stop waits for the missing voters.",
+        "How long a majority that has just restarted waits for the missing voters.",
     ),
     (
         "log_entries",

@@ -8,30 +8,15 @@ const OUTDATED: &str = "outdated";
 /// More starts than an older copy of a directory is likely to have missed.
 const MISSED_BOOTS: u64 = 1 << 20;
 
-/// What a process wrote after it had closed its replicas, all of which were confirmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct CleanStop {
-    /// The number of that process's start. Before the first start, it is 0.
-    pub(crate) boots: u64,
-    /// See [`storage::LogStore::sequence`].
-    pub(crate) log_sequence: u64,
-}
-
 impl DataDir {
-    pub(crate) fn last_clean_stop(&self) -> Result<CleanStop, IdentityError> {
-        let Some(record) = self.read(NAME)? else {
-            return Ok(CleanStop::default());
-        };
-        Ok(CleanStop {
-            boots: record.number("boots", 10)?,
-            log_sequence: record.number("log", 10)?,
-        })
+    /// The log's [sequence number](storage::LogStore::sequence) at the last clean stop, or 0 if there was none.
+    pub(crate) fn log_sequence_at_clean_stop(&self) -> Result<u64, IdentityError> {
+        self.read(NAME)?.map_or(Ok(0), |record| record.number("log", 10))
     }
 
-    pub(crate) fn record_clean_stop(&self, stop: CleanStop) -> Result<(), IdentityError> {
+    pub(crate) fn record_clean_stop(&self, log_sequence: u64) -> Result<(), IdentityError> {
         let mut record = Record::new(NAME);
-        record.set("boots", stop.boots);
-        record.set("log", stop.log_sequence);
+        record.set("log", log_sequence);
         self.write(NAME, &record)
     }
 

@@ -113,6 +113,9 @@ fn missing_log_is_detected() {
     data.check_log().expect("the log exists");
     std::fs::remove_dir_all(dir.path().join("log")).expect("removed");
     assert!(matches!(data.check_log(), Err(IdentityError::LogMissing(_))));
+    data.finish_first_start().expect("removed");
+    std::fs::remove_file(dir.path().join("log-made")).expect("removed");
+    assert!(matches!(data.check_log(), Err(IdentityError::LogMissing(_))));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
+use types::injected_bug::{self, InjectedBug};
 
 use super::{Group, Replica};
 use crate::cold_start::{VoteWait, WITNESS_TIME};
@@ -17,7 +18,13 @@ impl Group {
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        self.errors.fork().is_none() && self.vote_guard.allows(self.last_log())
+        self.errors.fork().is_none() && !self.may_reuse_term() && self.vote_guard.allows(self.last_log())
+    }
+
+    /// Whether the replica's next term may be one that it has forgotten. A leader's message brings its term up to date.
+    pub(crate) fn may_reuse_term(&self) -> bool {
+        let is_trusted = self.contact.age().is_some() || injected_bug::is_enabled(InjectedBug::TermReused);
+        self.vote_guard.is_term_in_doubt() && !is_trusted
     }
 
     /// Handles the proof that the disk has lost an acknowledged entry. It may have lost votes too, which no leader can

@@ -11,7 +11,7 @@ use types::NodeId;
 use crate::kit::*;
 
 const WAIT_FOR_VOTERS: Duration = Duration::from_secs(60);
-const UNCLEAN: ColdStart = ColdStart::Unclean {
+const RESTART: ColdStart = ColdStart::Restart {
     wait: WAIT_FOR_VOTERS,
 };
 const MARGIN: Duration = Duration::from_secs(10);
@@ -25,18 +25,22 @@ fn roll_back(cluster: &Cluster, n: u64, earlier: LogState) {
     let (log, replica) = (log_of(cluster, n), replica_of(n));
     let last = earlier.last.map(|record| record.index);
     log.save_committed(replica, earlier.committed.unwrap());
+    log.save_vote(replica, earlier.vote.unwrap(), Box::new(Result::unwrap));
     log.truncate_after(replica, last, Box::new(Result::unwrap));
     cluster.disks[&n].stores().remove(P, replica).unwrap();
 }
 
-/// Stops a cluster in which only node 1 has the key `acknowledged`: node 3 was down, and node 2 has forgotten it.
+/// Stops a cluster in which only node 1 has the key `acknowledged`: node 3 was down, and node 2 has forgotten it,
+/// and the term in which it led. Node 2 has a longer log than node 3, so it wins an election between them.
 async fn only_the_first_remembers(start: ColdStart) -> Cluster {
     let mut cluster = Cluster::new(3).await;
     cluster.form(&[1, 2, 3]).await;
     cluster.put("first", "1").await.unwrap();
     pass_time(Duration::from_secs(1)).await;
     cluster.kill(3).await;
+    cluster.put("missed", "1").await.unwrap();
     let earlier = log_of(&cluster, 2).state(replica_of(2)).unwrap();
+    cluster.replica(1).transfer_leader(replica_of(2)).await.unwrap();
     for key in ["acknowledged", "second", "third"] {
         cluster.put(key, "1").await.unwrap();
     }
@@ -45,7 +49,7 @@ async fn only_the_first_remembers(start: ColdStart) -> Cluster {
     roll_back(&cluster, 2, earlier);
     cluster
         .cold_starts
-        .extend([(1, UNCLEAN), (2, start), (3, UNCLEAN)]);
+        .extend([(1, RESTART), (2, start), (3, RESTART)]);
     cluster
 }
 
@@ -66,7 +70,7 @@ async fn assert_all_have_it(cluster: &Cluster) {
 #[tokio::test(start_paused = true)]
 async fn the_most_advanced_log_wins_in_any_order_of_restarts() {
     for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
-        for start in [UNCLEAN, ColdStart::LostTail] {
+        for start in [RESTART, ColdStart::LostTail] {
             let mut cluster = only_the_first_remembers(start).await;
             for n in order {
                 assert_eq!(cluster.leader(), None, "{order:?}");
@@ -98,7 +102,7 @@ async fn a_voter_that_was_in_touch_with_the_leader_ends_the_wait() {
     cluster.kill(2).await;
     cluster.put("acknowledged", "1").await.unwrap();
     cluster.kill(1).await;
-    cluster.cold_starts.insert(2, UNCLEAN);
+    cluster.cold_starts.insert(2, RESTART);
     reopen(&mut cluster, 2).await;
     pass_time(MARGIN).await;
     assert_eq!(cluster.leader(), Some(3));
@@ -120,7 +124,7 @@ async fn a_leader_confirms_a_lost_tail_without_the_other_voters() {
 async fn a_fork_after_the_wait_is_found_and_never_read() {
     // The new history is shorter than the old one, as long, or longer.
     for writes in 0..5 {
-        let mut cluster = only_the_first_remembers(UNCLEAN).await;
+        let mut cluster = only_the_first_remembers(RESTART).await;
         reopen(&mut cluster, 2).await;
         reopen(&mut cluster, 3).await;
         pass_time(WAIT_FOR_VOTERS - MARGIN).await;

@@ -270,14 +270,22 @@ async fn torn_writes_on_every_controller_need_no_operator() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn majority_does_not_wait_after_a_clean_stop() -> Result<()> {
+async fn copy_of_a_stopped_controller_waits_like_any_other() -> Result<()> {
     let mut cluster = Cluster::start_with(&["raft.cold_start_wait_ms=600000"], Vec::new(), 1).await?;
-    put_keys(&cluster, 0, 0..KEYS).await?;
-    for position in 0..3 {
-        cluster.stop(position).await?;
-    }
+    put_keys(&cluster, 0, 0..1).await?;
+    cluster.stop(2).await?;
+    cluster.stop(1).await?;
+    let image = cluster.dir.path().join("image");
+    copy_directory(&cluster.nodes[1].data, &image)?;
+    cluster.start_node(1)?;
+    put_keys(&cluster, 0, 1..KEYS).await?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    replace_directory(&cluster.nodes[1].data, &image)?;
     cluster.start_node(1)?;
     cluster.start_node(2)?;
+    wait_not_ready(&cluster, 2, "s for node 1 before they vote").await?;
+    cluster.start_node(0)?;
     assert_has_keys(&cluster, 2, KEYS).await
 }
 

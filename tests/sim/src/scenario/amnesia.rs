@@ -77,6 +77,12 @@ fn forget(scenario: &mut Scenario<'_>, damage: Option<LogDamage>) -> Result<Role
     scenario.world.take_down(laggard, CrashKind::Killed);
     scenario.write(holder)?;
     let copy = scenario.world.disk(forgetful).copy();
+    if scenario.rng.once_in(2) {
+        // The holder hands over its leaderships, so the other disk also forgets terms in which it led.
+        scenario.count("forgotten-term");
+        scenario.world.controllers[holder].request_stop();
+        scenario.pause(WAIT_MS)?;
+    }
     for _ in 0..WRITES {
         scenario.write(holder)?;
     }
