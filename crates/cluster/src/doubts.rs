@@ -24,6 +24,8 @@ pub(crate) struct Doubts {
     broken_links: BTreeSet<(NodeId, NodeId)>,
     /// The replicas that lack entries which they have acknowledged, with their nodes.
     rolled_back: BTreeMap<ReplicaId, NodeId>,
+    /// The replicas that have left their groups because of a fork. Their own nodes report that problem.
+    forked: BTreeSet<ReplicaId>,
 }
 
 impl Doubts {
@@ -65,6 +67,8 @@ impl Doubts {
             .flat_map(|(_, report)| &report.replicas)
             .map(|replica| (replica.replica, replica))
             .collect();
+        let forked = own.values().filter(|replica| replica.forked);
+        doubts.forked = forked.map(|replica| ReplicaId(replica.replica)).collect();
         let leaders = earlier
             .values()
             .flat_map(|report| &report.replicas)
@@ -95,7 +99,8 @@ impl Doubts {
             for (id, node) in members {
                 let is_cut_off =
                     |other: &NodeId| self.broken_links.contains(&(node.min(*other), node.max(*other)));
-                if self.rolled_back.contains_key(&id) || kept.iter().any(is_cut_off) {
+                let lacks_log = self.rolled_back.contains_key(&id) || self.forked.contains(&id);
+                if lacks_log || kept.iter().any(is_cut_off) {
                     group.caught_up.remove(&id);
                 } else if group.caught_up.contains(&id) {
                     kept.push(node);
@@ -190,6 +195,11 @@ mod tests {
         });
         assert_eq!(counted, [1, 2]);
         assert!(problems.starts_with("nodes 1 and 3 cannot"), "{problems}");
+    }
+
+    #[test]
+    fn voter_that_has_forked_does_not_count() {
+        assert_eq!(assess(|report| report.replicas[0].forked = true).0, [1, 2]);
     }
 
     #[test]

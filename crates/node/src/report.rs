@@ -205,6 +205,7 @@ fn replica_report(replica: &raft::Replica, sizes: bool) -> ReplicaReport {
         members,
         written_bytes,
         received_bytes,
+        forked: replica.fork().is_some(),
     }
 }
 
