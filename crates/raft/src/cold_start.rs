@@ -42,8 +42,8 @@ use crate::types::{Vote, VoteRequest};
 /// For how long a voter that was in touch with a leader vouches for its log.
 pub(crate) const WITNESS_TIME: Duration = Duration::from_secs(60);
 /// A replica skips between this many terms and twice as many, which is more than it is likely to have forgotten. The number
-/// is random, because the forgotten terms may include a skip.
-const MIN_SKIPPED_TERMS: u64 = 50_000;
+/// is random, because the forgotten terms may include a skip. A move of slots allows for 10⁹ terms.
+const MIN_SKIPPED_TERMS: u64 = 5_000;
 
 /// What a node knows about the end of its previous process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -13,6 +13,8 @@ use tokio::process::{Child, Command};
 
 /// Size at which a log is rotated to `log.1`.
 const LOG_BYTES: u64 = 32 * 1024 * 1024;
+/// How long the nodes wait for a missing one. They are started together from one disk, so that one has failed.
+const COLD_START_WAIT_MS: u64 = 10_000;
 
 /// Starts a node in its own process group, so that Ctrl-C reaches only `dev`.
 pub fn spawn(node: &NodePlan) -> Result<(u32, Child)> {
@@ -44,6 +46,7 @@ pub fn spawn(node: &NodePlan) -> Result<(u32, Child)> {
             command.env_remove(name);
         }
     }
+    command.env("HOLDFAST_RAFT_COLD_START_WAIT_MS", COLD_START_WAIT_MS.to_string());
     process::tie_to_parent(&mut command);
     let child = command.spawn().map_err(|error| failed(&program, error))?;
     let pid = child

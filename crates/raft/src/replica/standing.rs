@@ -23,8 +23,10 @@ impl Group {
 
     /// Whether the replica's next term may be one that it has forgotten. A leader's message brings its term up to date.
     pub(crate) fn may_reuse_term(&self) -> bool {
-        let is_trusted = self.contact.age().is_some() || injected_bug::is_enabled(InjectedBug::TermReused);
-        self.vote_guard.is_term_in_doubt() && !is_trusted
+        if injected_bug::is_enabled(InjectedBug::TermReused) {
+            return false;
+        }
+        self.vote_guard.is_term_in_doubt() && self.contact.age().is_none()
     }
 
     /// Handles the proof that the disk has lost an acknowledged entry. It may have lost votes too, which no leader can

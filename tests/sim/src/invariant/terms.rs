@@ -1,5 +1,6 @@
 //! No election storms: under any faults, a partition's term grows by a bounded amount within a sliding
-//! window. A fault or a split vote may cause a few elections, but a livelock causes hundreds.
+//! window. A fault or a split vote may cause a few elections, but a livelock causes hundreds. A restarted replica
+//! may skip far more terms in one step than elections could use, which counts as one election.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -35,7 +36,10 @@ impl Invariant for Terms {
                 rises.pop_front();
             }
             let first = rises.front().map_or(term, |(_, first)| *first);
-            if term > first + MAX_TERM_GROWTH {
+            let steps = rises.iter().zip(rises.iter().skip(1));
+            let elections =
+                steps.map(|((_, from), (_, to))| if to - from > MAX_TERM_GROWTH { 1 } else { to - from });
+            if elections.sum::<u64>() > MAX_TERM_GROWTH {
                 return Err(format!(
                     "the term of partition {} rose from {first} to {term} within {WINDOW_MS} ms",
                     open.partition
