@@ -16,7 +16,8 @@
 //! A log that has dropped its tail is evidence, so such a replica waits without a limit.
 //!
 //! In those two cases the replica may also have forgotten a term in which it led. If it led in that term again, different
-//! entries would have the same log id, and no fork could be found. It therefore skips many terms before it campaigns.
+//! entries would have the same log id, and no fork could be found. It therefore skips many terms before it campaigns
+//! or votes, since any leader may hand over to it.
 //!
 //! Invariant: this module only withholds votes and raises terms, so it cannot break Raft's safety.
 
@@ -78,6 +79,8 @@ pub(crate) struct VoteGuard {
     forgotten: Mutex<LastLogId>,
     /// Whether the replica may have led in a later term than it remembers.
     is_term_in_doubt: AtomicBool,
+    /// The number of terms to skip in that case.
+    skip: u64,
     opened_at: Instant,
 }
 
@@ -90,7 +93,12 @@ enum State {
 impl VoteGuard {
     /// The guard of a replica on a node that started at `started_at`. A replica that seems new needs one too, because the
     /// disk may predate it. It learns its term from a leader, so only one that `has_voted` doubts its own.
-    pub(crate) fn new(start: ColdStart, started_at: Instant, has_voted: bool) -> VoteGuard {
+    pub(crate) fn new(
+        start: ColdStart,
+        started_at: Instant,
+        has_voted: bool,
+        rng: &dyn env::Rng,
+    ) -> VoteGuard {
         let waiting = State::Waiting {
             missing: BTreeSet::new(),
         };
@@ -104,6 +112,7 @@ impl VoteGuard {
             deadline,
             forgotten: Mutex::default(),
             is_term_in_doubt: AtomicBool::new(has_voted && start != ColdStart::No),
+            skip: rng.between(MIN_SKIPPED_TERMS, 2 * MIN_SKIPPED_TERMS),
             opened_at: Instant::now(),
         }
     }
@@ -182,7 +191,7 @@ impl VoteGuard {
 }
 
 /// Surveys the voters of all replicas that doubt their log or their term, until the node is dropped.
-pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing, rng: Arc<dyn env::Rng>) {
+pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing) {
     loop {
         let (Some(groups), Some(peers)) = (groups.upgrade(), peers.upgrade()) else {
             return;
@@ -198,7 +207,7 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
             timing.tick()
         };
         let ends = query_voters(&peers, &surveys, timing).await;
-        join_all(surveys.iter().map(|survey| survey.conclude(&ends, &*rng))).await;
+        join_all(surveys.iter().map(|survey| survey.conclude(&ends))).await;
         let opened = groups.opened();
         drop((groups, peers));
         tokio::select! {
@@ -236,7 +245,7 @@ impl Survey {
         })
     }
 
-    async fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>, rng: &dyn env::Rng) {
+    async fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>) {
         let Some(group) = self.group.upgrade() else { return };
         let others = self.others.iter();
         let responses: Vec<LogEnd> = others
@@ -254,15 +263,15 @@ impl Survey {
             !responses.is_empty() && group.vote_guard.opened_at.elapsed() >= group.timing.election_max();
         let is_candidate = self.is_voter && group.vote_guard.allows(group.last_log());
         if is_leaderless && is_candidate && group.may_reuse_term() {
-            skip_terms(&group, rng.between(MIN_SKIPPED_TERMS, 2 * MIN_SKIPPED_TERMS)).await;
+            skip_terms(group.clone()).await;
         }
         ticks::update_election_timer(&group, Instant::now());
     }
 }
 
-/// Raises the replica's term by a vote for no replica. If openraft refuses that, the next survey tries again.
-async fn skip_terms(group: &Group, count: u64) {
-    let term = group.log.vote().map_or(0, |vote| vote.leader_id.term) + count;
+/// Raises the replica's term by a vote for no replica. If openraft refuses that, the term stays in doubt.
+pub(crate) async fn skip_terms(group: Arc<Group>) {
+    let term = group.log.vote().map_or(0, |vote| vote.leader_id.term) + group.vote_guard.skip;
     let last_log = group.raft.data_metrics().borrow_watched().last_log;
     let request = VoteRequest::new(Vote::new(term, 0), last_log);
     let response = group.raft.vote(request).await;

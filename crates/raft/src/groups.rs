@@ -143,7 +143,7 @@ impl Registry for Groups {
 
     fn may_support(&self, partition: PartitionId, replica: ReplicaId, candidate: LastLogId) -> bool {
         self.member(partition, replica)
-            .is_some_and(|open| open.group().vote_guard.allows(candidate))
+            .is_some_and(|open| open.group().may_support(candidate))
     }
 
     fn report_vote(&self, query: &VoteQuery) -> VoteReport {

@@ -248,7 +248,12 @@ impl Node {
         let network = self.network.factory(partition, errors.clone());
         let followers = network.followers();
         self.clock().resume(log.last_time_ms().unwrap_or(0));
-        let vote_guard = VoteGuard::new(self.config.cold_start, self.started_at, log.vote().is_some());
+        let vote_guard = VoteGuard::new(
+            self.config.cold_start,
+            self.started_at,
+            log.vote().is_some(),
+            &*self.env.rng,
+        );
         let mut config = group_config(partition, timing)?;
         Arc::make_mut(&mut config).enable_elect = vote_guard.is_confirmed() && !vote_guard.is_term_in_doubt();
         let raft = Raft::new(replica.0, config, network, log.clone(), machine)

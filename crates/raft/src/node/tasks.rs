@@ -48,12 +48,7 @@ pub(super) fn spawn(
     ];
     if config.cold_start != ColdStart::No {
         let peers = Arc::downgrade(&network.peers);
-        tasks.push(tokio::spawn(cold_start::run(
-            groups(),
-            peers,
-            config.timing,
-            env.rng.clone(),
-        )));
+        tasks.push(tokio::spawn(cold_start::run(groups(), peers, config.timing)));
     }
     tasks
 }

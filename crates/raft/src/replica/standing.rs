@@ -1,5 +1,6 @@
 //! Whether a replica can vouch for its log: see [`crate::cold_start`] and [`crate::fork`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -7,7 +8,7 @@ use tokio::time::Instant;
 use types::injected_bug::{self, InjectedBug};
 
 use super::{Group, Replica};
-use crate::cold_start::{VoteWait, WITNESS_TIME};
+use crate::cold_start::{VoteWait, WITNESS_TIME, skip_terms};
 use crate::network::last_logs::{self, LastLogId, LogEnd};
 use crate::ticks;
 use crate::types::LogId;
@@ -19,6 +20,18 @@ impl Group {
 
     pub(crate) fn may_campaign(&self) -> bool {
         self.errors.fork().is_none() && !self.may_reuse_term() && self.vote_guard.allows(self.last_log())
+    }
+
+    /// Whether the replica may vote for a candidate. If only its term prevents that, it skips terms for the next request.
+    pub(crate) fn may_support(self: &Arc<Group>, candidate: LastLogId) -> bool {
+        if !self.vote_guard.allows(candidate) {
+            return false;
+        }
+        if self.may_reuse_term() {
+            tokio::spawn(skip_terms(self.clone()));
+            return false;
+        }
+        true
     }
 
     /// Whether the replica's next term may be one that it has forgotten. A leader's message brings its term up to date.

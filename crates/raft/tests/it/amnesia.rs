@@ -106,6 +106,11 @@ async fn a_voter_that_was_in_touch_with_the_leader_ends_the_wait() {
     reopen(&mut cluster, 2).await;
     pass_time(MARGIN).await;
     assert_eq!(cluster.leader(), Some(3));
+    let term = cluster.replica(3).status().term;
+    assert!(
+        term > 1000,
+        "node 2 may have forgotten that it led in term {term}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
