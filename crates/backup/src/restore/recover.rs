@@ -71,6 +71,14 @@ pub enum RecoverError {
         /// The first directory's cluster.
         expected: ClusterId,
     },
+    /// Two survivors have committed different entries, as after a rollback of a disk.
+    #[error("{} and {} hold different histories of partition {partition}, and each may have acknowledged writes that the other lacks", paths[0].display(), paths[1].display())]
+    Forked {
+        /// The first partition that has forked.
+        partition: PartitionId,
+        /// The two directories.
+        paths: [PathBuf; 2],
+    },
     /// A survivor could not be read, for a reason other than corruption.
     #[error("cannot read {}", path.display())]
     Unreadable {
@@ -158,8 +166,14 @@ impl Recovery {
                 _ => survivor::candidates(&survivors, partition, &map, &mut warnings)?,
             };
             let source = newest(partition, &candidates, set.as_ref());
-            if matches!(&source, Source::Survivor(chosen) if chosen.is_complete(&candidates)) {
-                complete.insert(partition);
+            if let Source::Survivor(chosen) = &source {
+                if let Some(other) = candidates.iter().find(|other| chosen.has_forked_from(other)) {
+                    let paths = [chosen, other].map(|found| found.survivor.node.path().to_owned());
+                    return Err(RecoverError::Forked { partition, paths });
+                }
+                if chosen.is_complete(&candidates) {
+                    complete.insert(partition);
+                }
             }
             sources.insert(partition, source);
         }

@@ -223,6 +223,7 @@ fn failure(error: RecoverError) -> Failure {
         }
         RecoverError::NotDataDir(_) => failure.with_hint("--from takes the --data-dir of `holdfast serve`"),
         RecoverError::OtherCluster { .. } => failure.with_hint("list only directories of one cluster"),
+        RecoverError::Forked { .. } => failure.with_hint("list only the directories of the history to keep"),
         RecoverError::NoMap(_) => failure.with_hint("add more survivors, or --repository URL"),
         RecoverError::TooNew(_) => failure.with_hint("use the version of Holdfast that the controllers ran"),
         RecoverError::Lost(lost) => failure.with_hint(lost_hint(&lost)),

@@ -24,6 +24,8 @@ pub(super) fn rank(id: &peer::LogId) -> (u64, u64, u64) {
 pub(super) struct Replay {
     /// The last entry that the records include. `None` for a replica that never received one.
     pub(super) last: Option<peer::LogId>,
+    /// The last of those that is known to be committed.
+    pub(super) committed: Option<peer::LogId>,
     /// Number of entries that came from the log.
     pub(super) entries: u64,
     /// Number of those that the replica did not know to be committed.
@@ -41,8 +43,10 @@ impl Replay {
             return Ok(Replay::default());
         };
         let stored: peer::StoredMembership = decode("membership", applied.membership)?;
+        let last = Some(decode("log id", applied.log_id)?);
         Ok(Replay {
-            last: Some(decode("log id", applied.log_id)?),
+            last,
+            committed: last,
             memberships: stored.membership.into_iter().collect(),
             ..Replay::default()
         })
@@ -84,6 +88,9 @@ impl Replay {
                 Payload::Membership(membership) => self.memberships.push(membership),
             }
             self.last = Some(id);
+            if is_committed {
+                self.committed = Some(id);
+            }
             self.entries += 1;
             self.unconfirmed += u64::from(!is_committed);
         }

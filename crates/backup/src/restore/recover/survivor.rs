@@ -16,12 +16,14 @@ use machine::record::slot_set::SlotSet;
 use machine::record::{Space, kv, state};
 use machine::{MemView, View};
 use node::identity::StoppedNode;
+use proto::peer;
+use raft::convert::decode;
 use storage::LogOwner;
 use storage::rocks::{ReadOnlyLog, ReadOnlyState};
 use types::{PartitionId, ReplicaId};
 
 use super::RecoverError;
-use super::replay::{Replay, view_error};
+use super::replay::{Replay, rank, view_error};
 
 /// A surviving data directory.
 pub(super) struct Survivor {
@@ -218,6 +220,26 @@ impl Candidate {
             replay.run(log, self.replica, &records)?;
         }
         Ok((read(&records)?, replay, size_bytes))
+    }
+
+    /// Whether this candidate, the newest of its partition, provably lacks an entry that `other` has committed. Raft rules
+    /// that out, unless a disk was rolled back.
+    pub(super) fn has_forked_from(&self, other: &Candidate) -> bool {
+        let (Some(committed), Some(last)) = (other.replay.committed, self.replay.last) else {
+            return false;
+        };
+        let own = || {
+            let entry = self
+                .survivor
+                .log
+                .as_ref()
+                .ok()?
+                .entry(self.replica, committed.index)
+                .ok()??;
+            decode::<peer::Entry>("entry", entry).ok()?.log_id
+        };
+        // An earlier term may be the rest of a log that a checkpoint has superseded.
+        last.index < committed.index || own().is_some_and(|own| rank(&own) > rank(&committed))
     }
 
     /// Whether this candidate, the newest of `all`, provably has every acknowledged write: the voters that are

@@ -180,6 +180,28 @@ async fn later_term_wins_over_a_longer_log_and_unconfirmed_entries_are_applied()
 }
 
 #[tokio::test]
+async fn directories_of_different_histories_are_refused() {
+    // The new history ends before the committed entry, at it, or after it.
+    for length in 1..=3 {
+        let root = tempfile::tempdir().unwrap();
+        let entry = |term| (term, put(space("default", 1), "key"));
+        let holder = survivor(root.path(), 1, vec![entry(1); 2]);
+        let identity = DataDir::lock(&holder).unwrap().identity().unwrap().unwrap();
+        let committed = peer::LogId {
+            term: 1,
+            replica: 1,
+            index: 2,
+        };
+        let stores = open(&holder, &identity);
+        stores.log.save_committed(ReplicaId(11), encode(&committed));
+        drop(stores);
+        let forgetful = survivor(root.path(), 2, vec![entry(2); length]);
+        let planned = Recovery::plan(vec![holder, forgetful], None, &Env::production()).await;
+        assert!(matches!(planned, Err(RecoverError::Forked { .. })), "{length}");
+    }
+}
+
+#[tokio::test]
 async fn pending_membership_change_can_hide_acknowledged_writes() {
     let root = tempfile::tempdir().unwrap();
     let paths = [1, 2].map(|node| survivor(root.path(), node, vec![(1, voters(&[11, 13, 14]))]));
