@@ -355,7 +355,10 @@ impl Hooks for Archiver {
         let base = *self.base.lock();
         report.archive_lacks_set = base == base::State::Broken;
         report.archive_awaits_set = base == base::State::Starting;
-        let is_forked = |progress: &Progress| progress.forked_at.is_some() && progress.index.is_none();
+        let is_forked = |progress: &Progress| {
+            let has_stopped = progress.index.is_none() || progress.lag() >= self.reported_lag();
+            progress.forked_at.is_some() && has_stopped
+        };
         if report.repository_trouble.is_empty() && self.progress.lock().values().any(is_forked) {
             report.repository_trouble = format!("the log archive has stopped: {FORKED}; {FORK_ADVICE}");
         }

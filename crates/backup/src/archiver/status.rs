@@ -70,7 +70,7 @@ impl Archiver {
         (!lags.is_empty()).then(|| format!("the log archive does not include {} partitions yet", lags.len()))
     }
 
-    fn reported_lag(&self) -> Duration {
+    pub(super) fn reported_lag(&self) -> Duration {
         MIN_REPORTED_LAG.max(REPORTED_LAG * self.interval)
     }
 

@@ -32,6 +32,8 @@ pub(super) struct Uploader {
     mark: Option<SegmentId>,
     /// Since when the repository has been reachable, and has lacked entries that this replica has purged.
     lacking_since: Option<Instant>,
+    /// The Raft term in which the log was last found to continue the archive.
+    compared_term: Option<u64>,
     /// The changes that the map still lists, and that have been uploaded.
     owner_changes: BTreeSet<OwnerChange>,
     has_failed: bool,
@@ -230,15 +232,16 @@ impl Uploader {
         let purged = round.replica.log_indexes().purged;
         let progress = round.archiver.progress_of(partition);
         let mut archived = progress.index.filter(|index| *index >= purged);
-        if archived.is_none() {
+        // A new leader may have been elected by a disk that has forgotten archived entries.
+        let term = Some(round.replica.status().term);
+        if archived.is_none() || self.compared_term != term {
             let listed = round.repository.segments(partition, purged).await?;
             if !round.continues(&listed).await? {
                 return Ok(None);
             }
-            archived = listed
-                .last()
-                .map(|segment| segment.id.last)
-                .or((purged == 0).then_some(0));
+            self.compared_term = term;
+            let last = listed.last().map(|segment| segment.id.last);
+            archived = archived.or(last).or((purged == 0).then_some(0));
         }
         if let Some(index) = archived {
             self.lacking_since = None;
@@ -306,7 +309,11 @@ impl Round {
             continuity::compare(&self.core, &self.replica, &self.repository, listed).await?
         };
         match found {
-            Continuity::Continues => Ok(true),
+            Continuity::Continues => {
+                self.archiver
+                    .update(self.partition, |progress| progress.forked_at = None);
+                Ok(true)
+            }
             Continuity::Unknown => Ok(false),
             Continuity::Forked => {
                 self.archiver
