@@ -118,7 +118,7 @@ impl Backups {
         let manifest = BackupManifest {
             space,
             started_wall_ms,
-            finished_wall_ms: self.core.env().clock.wall_ms(),
+            finished_wall_ms: self.core.raft().time_ms(),
             spec: spec.encode_to_vec().into(),
             parts: Vec::new(),
         };
@@ -145,7 +145,7 @@ impl Backups {
         let policy = retention::Policy {
             keep,
             restorable_since_ms: retain_ms
-                .map(|retain_ms| self.core.env().clock.wall_ms().saturating_sub(retain_ms)),
+                .map(|retain_ms| self.core.raft().time_ms().saturating_sub(retain_ms)),
         };
         if let Err(status) = retention::retire_expired(&self, name.source(), space, policy).await {
             tracing::warn!(backup = %name, error = status.message(), "failed to delete expired backups");

@@ -158,7 +158,7 @@ async fn reconcile(
     let mut changes = plan.changes();
     if schedules_now {
         state.schedules_checked_at = Some(Instant::now());
-        let due = due_snapshots(input, &limits, core.env().clock.wall_ms());
+        let due = due_snapshots(input, &limits, core.raft().time_ms());
         changes.extend(due.into_iter().map(records::Change::Begin));
     }
     match snapshotter {

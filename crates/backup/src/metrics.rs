@@ -246,7 +246,7 @@ impl SnapshotMetrics {
             .iter()
             .map(|latest| (latest.partition, latest.started_wall_ms))
             .collect();
-        let now_ms = core.env().clock.wall_ms();
+        let now_ms = core.raft().time_ms();
         for partition in core.map().partitions.iter().map(|partition| partition.id) {
             let begun_ms = begun_ms.get(&partition);
             let age = begun_ms.map_or(f64::INFINITY, |begun_ms| {

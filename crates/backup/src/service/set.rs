@@ -180,7 +180,7 @@ pub(super) fn prune(service: &Service, dry_run: bool) -> Result<PruneStream, Sta
     let snapshotter = service.require_snapshotter()?.clone();
     let work = async move {
         let kept = retention(&core, &snapshotter);
-        let now_ms = core.env().clock.wall_ms();
+        let now_ms = core.raft().time_ms();
         let list_candidates = move |repository: Repository| async move {
             let pins = repository.pins().await?;
             let sets = sets(&repository).await?;

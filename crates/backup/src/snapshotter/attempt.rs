@@ -249,7 +249,7 @@ fn freeze(core: &Core, replica: &raft::Replica, inline_bytes: u64) -> io::Result
         revisions,
         restore_epoch: cluster.restore_epoch,
         clock_ms: state.clock_ms,
-        created_wall_ms: core.env().clock.wall_ms(),
+        created_wall_ms: core.raft().time_ms(),
         node: core.node_id().0,
         replica: replica.replica_id().0,
         cluster_version: cluster.version,
