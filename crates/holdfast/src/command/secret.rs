@@ -205,6 +205,16 @@ pub fn random_value() -> Vec<u8> {
     line.bytes().filter(u8::is_ascii_alphanumeric).collect()
 }
 
+/// Removes what an editor or a shell has added: a text's byte order mark and encoding, and the final line break.
+fn piped_value(input: Vec<u8>) -> Vec<u8> {
+    // A secret need not be text.
+    let mut value = holdfast_file::read_from(&input[..]).map_or(input, String::into_bytes);
+    if value.pop_if(|last| *last == b'\n').is_some() {
+        value.pop_if(|last| *last == b'\r');
+    }
+    value
+}
+
 fn read_value(file: Option<PathBuf>) -> Result<Vec<u8>> {
     let mut value = Vec::new();
     let limit = 2 * SECRET_BYTES as u64;
@@ -222,8 +232,8 @@ fn read_value(file: Option<PathBuf>) -> Result<Vec<u8>> {
         None => std::io::stdin().take(limit).read_to_end(&mut value),
     };
     read.map_err(|error| Failure::usage(format!("cannot read {source}: {error}")))?;
-    if file.is_none() && value.pop_if(|last| *last == b'\n').is_some() {
-        value.pop_if(|last| *last == b'\r');
+    if file.is_none() {
+        value = piped_value(value);
     }
     match value.len() {
         0 => Err(Failure::usage(format!("{source} is empty"))),
@@ -231,5 +241,19 @@ fn read_value(file: Option<PathBuf>) -> Result<Vec<u8>> {
         _ => Err(Failure::usage(format!(
             "a secret must be at most {SECRET_BYTES} bytes, but {source} has more"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_forms_of_a_password_are_equal_and_binary_is_kept() {
+        let forms: [&[u8]; 4] = [b"pw", b"pw\n", b"\xef\xbb\xbfpw\r\n", b"\xff\xfep\0w\0\r\0\n\0"];
+        for form in forms {
+            assert_eq!(piped_value(form.to_vec()), b"pw", "{form:?}");
+        }
+        assert_eq!(piped_value(b"\x80\0pw".to_vec()), b"\x80\0pw");
     }
 }
