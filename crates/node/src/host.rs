@@ -21,6 +21,8 @@ pub struct Host {
     pub disk: Arc<dyn Disk>,
     /// Reports an unrecoverable error and terminates the process immediately.
     pub fatal: FatalHandler,
+    /// Like `fatal`, for a condition that the next start repairs. It may start the controller again.
+    pub restart: FatalHandler,
 }
 
 impl Host {
@@ -38,6 +40,7 @@ impl Host {
             env,
             disk: Arc::new(DirDisk::new(&config.node.data_dir, options)),
             fatal: Arc::new(|text: &str| exit(text)),
+            restart: Arc::new(|text: &str| exit(text)),
         }
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! DATA/identity   cluster id, node id and incarnation; written once, by init, join or restore
+//! DATA/identity-copy  the same, so that damage to one of the two needs no operator
 //! DATA/joining    the incarnation of a pending join, so that a retry gets the same node id
 //! DATA/boots      number of process starts; incremented and synced before any Raft message is sent
 //! DATA/stopped    the log's sequence number at the last clean stop
@@ -28,6 +29,7 @@
 
 mod clean_stop;
 mod file;
+mod repair;
 mod restoring;
 mod stopped;
 #[cfg(test)]
@@ -47,6 +49,8 @@ pub use stopped::StoppedNode;
 
 /// Format version of these files.
 const FORMAT: u64 = 1;
+const IDENTITY: &str = "identity";
+const IDENTITY_COPY: &str = "identity-copy";
 /// Maximum number of replica tombstones retained.
 const MAX_TOMBSTONES: usize = 4096;
 
@@ -213,20 +217,32 @@ impl DataDir {
         Record::read(&*self.disk, name)
     }
 
+    /// Whether a file may exist, whatever its content.
+    fn exists(&self, name: &str) -> bool {
+        !matches!(self.disk.read(name), Ok(None))
+    }
+
     fn write(&self, name: &str, record: &Record) -> Result<(), IdentityError> {
         record.write(&*self.disk, name)
     }
 
-    /// Reads the identity, if there is one. Fails if the directory holds state without an identity, or an
-    /// incomplete restore.
+    /// Reads the identity, if there is one, or else its copy. Fails if the directory holds state without an identity,
+    /// or an incomplete restore.
     pub fn identity(&self) -> Result<Option<Identity>, IdentityError> {
         if self.is_restoring()? {
             return Err(IdentityError::IncompleteRestore(self.path().to_owned()));
         }
-        let Some(record) = self.read("identity")? else {
-            if self.disk.is_used() {
-                return Err(IdentityError::MissingIdentity(self.path().to_owned()));
-            }
+        let damage = match self.read_identity(IDENTITY) {
+            Ok(None) if self.disk.is_used() => IdentityError::MissingIdentity(self.path().to_owned()),
+            Err(corrupt @ IdentityError::Corrupt { .. }) => corrupt,
+            read => return read,
+        };
+        let copy = self.read_identity(IDENTITY_COPY).ok().flatten();
+        copy.ok_or(damage).map(Some)
+    }
+
+    fn read_identity(&self, name: &str) -> Result<Option<Identity>, IdentityError> {
+        let Some(record) = self.read(name)? else {
             return Ok(None);
         };
         Ok(Some(Identity {
@@ -261,15 +277,15 @@ impl DataDir {
             }
         }
         self.write("first", &record)?;
-        self.write_identity(identity)
+        self.write_identity(IDENTITY, identity)
     }
 
-    fn write_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
-        let mut record = Record::new("identity");
+    fn write_identity(&self, name: &str, identity: &Identity) -> Result<(), IdentityError> {
+        let mut record = Record::new(name);
         record.set("cluster", identity.cluster);
         record.set("node", identity.node);
         record.set("incarnation", format!("{:016x}", identity.incarnation.0));
-        self.write("identity", &record)
+        self.write(name, &record)
     }
 
     /// Returns the incarnation to send in a join request, storing `fresh` on the first call. It survives
@@ -368,7 +384,7 @@ impl DataDir {
 
     /// Whether this node has refused clients at its last start, because another cluster called it.
     pub(crate) fn was_called_by_another_cluster(&self) -> bool {
-        !matches!(self.read("foreign"), Ok(None))
+        self.exists("foreign")
     }
 
     pub(crate) fn set_called_by_another_cluster(&self, is_called: bool) -> Result<(), IdentityError> {

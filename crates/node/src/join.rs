@@ -12,7 +12,7 @@ use proto::peer::peer_client::PeerClient;
 use proto::peer::{JoinReply, JoinRequest, PeerAddress};
 use tonic::{Code, Status};
 use types::stored_text::reword;
-use types::{NodeId, PartitionId};
+use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::core::Core;
 use crate::error::ServerError;
@@ -75,6 +75,8 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             "this node has not yet registered its peer address",
         ));
     }
+    // The admission below needs a leader, and after a restart the election may be waiting for these replicas.
+    core.raft().record_lost_by_peer(&lost_replicas(core, &request));
     let predecessors = predecessors(core, &request)?;
     let node = Node {
         id: request.node_id,
@@ -113,6 +115,22 @@ pub async fn admit(core: &Core, request: JoinRequest) -> Result<JoinReply, Statu
             .map_err(|error| to_retryable_status(&error))?;
     }
     build_reply(core, node)
+}
+
+/// The replicas that a member reports as lost.
+fn lost_replicas(core: &Core, request: &JoinRequest) -> Vec<ReplicaId> {
+    let map = core.map();
+    let sender = map.node(request.node_id);
+    if sender.is_none_or(|sender| sender.incarnation != request.incarnation) {
+        return Vec::new();
+    }
+    let partitions = map.partitions.iter();
+    partitions
+        .filter(|partition| request.log_lost || (request.meta_lost && partition.id == PartitionId::META.0))
+        .flat_map(|partition| &partition.replicas)
+        .filter(|replica| replica.node == request.node_id)
+        .map(|replica| ReplicaId(replica.id))
+        .collect()
 }
 
 /// The dead nodes that a new node takes the place of: the one that it names, and any at its address.

@@ -46,6 +46,7 @@ mod read_batch;
 pub mod reads;
 mod recent_writes;
 mod registry;
+mod rejection;
 mod renewals;
 mod replica_health;
 mod replicas;

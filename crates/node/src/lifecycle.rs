@@ -37,7 +37,8 @@ use crate::registry::{FeatureParts, Registry};
 use crate::start_error::StartError;
 use crate::tls::{NodeTls, Port};
 use crate::{
-    bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, replicas, standing, stores, upgrade,
+    bootstrap, disk_guard, fd_limit, fork_guard, handover, locate, peers, rejection, replicas, standing,
+    stores, upgrade,
 };
 
 /// Registers a node's features.
@@ -112,7 +113,7 @@ impl Node {
         ports.serve_http(listeners.http, &tls, &start, &stop);
         let identity = bootstrap::load_or_join(&config, &host.env, &data, addresses.clone(), &start).await?;
         start.set_phase(StartupPhase::Stores);
-        let boots = data.increment_boots()?;
+        let boots = data.begin_boot(&identity, host.env.clock.wall_ms())?;
         let member = bootstrap::member_request(&identity, &config.node.name, &addresses);
         let stores = stores::open_or_replace(&host, &data, &identity, &member, &start).await?;
         data.mark_log_created()?;
@@ -306,45 +307,14 @@ fn spawn_kernel_tasks(
         stop.clone()
             .run_until_cancelled_owned(core.reads.clone().evict_idle()),
     );
-    tasks.spawn(exit_on_identity_rejection(
+    let rejection = rejection::run(
         core.clone(),
         data.clone(),
+        host.restart.clone(),
         boots,
         is_in_place,
-        stop.clone(),
-    ));
-}
-
-/// Terminates the process if its peers reject its identity. `boots` is the number of this start. An older copy of the
-/// directory that `is_in_place` of its original is rebuilt by the peers at its next start.
-async fn exit_on_identity_rejection(
-    core: Arc<Core>,
-    data: Arc<DataDir>,
-    boots: u64,
-    is_in_place: bool,
-    stop: CancellationToken,
-) {
-    let mut refusal = core.raft().fatal_refusal();
-    let text = tokio::select! {
-        () = stop.cancelled() => return,
-        Ok(text) = refusal.wait_for(Option::is_some) => text.clone().unwrap_or_default(),
-    };
-    if !core.raft().is_older_copy() {
-        return core.fatal(&text);
-    }
-    let (recorded, advice) = if is_in_place {
-        (
-            data.mark_outdated(boots),
-            "; start it again, and the other controllers will rebuild it",
-        )
-    } else {
-        // Otherwise a supervisor's restarts would raise the counter until the copy is accepted.
-        (data.set_boots(boots - 1), "")
-    };
-    if let Err(error) = recorded {
-        tracing::error!(%error, "failed to record that the data directory is an older copy");
-    }
-    core.fatal(&format!("{text}{advice}"));
+    );
+    tasks.spawn(stop.clone().run_until_cancelled_owned(rejection));
 }
 
 fn make_core(

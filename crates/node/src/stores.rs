@@ -18,6 +18,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::select_all;
 use proto::peer::JoinRequest;
 use storage::{CallbackDispatcher, Disk, LogOwner, OpenError, Stores};
 
@@ -25,6 +26,7 @@ use crate::core::Core;
 use crate::host::Host;
 use crate::http::{Startup, StartupPhase};
 use crate::identity::{DataDir, Identity, IdentityError};
+use crate::join::request_join;
 use crate::start_error::StartError;
 
 /// Interval between the checks whether all replicas have been replaced.
@@ -57,7 +59,15 @@ pub(crate) async fn open_or_replace(
          none, stop this node and see `holdfast recover`"
     );
     startup.set_phase(StartupPhase::Damaged);
-    crate::join::request_join(&host.env.net, &addresses, member).await?;
+    let request = JoinRequest {
+        log_lost: true,
+        ..member.clone()
+    };
+    // All peers are asked at once, because each of them may be waiting for this node before it votes.
+    let requests = addresses
+        .chunks(1)
+        .map(|address| Box::pin(request_join(&host.env.net, address, &request)));
+    select_all(requests).await.0?;
     for replica in on_disk(host, |disk| disk.stored_replicas()).await? {
         data.add_tombstone(replica)?;
     }
@@ -78,7 +88,7 @@ async fn open_intact(
     data: &DataDir,
     identity: &Identity,
 ) -> Result<Result<Stores, String>, StartError> {
-    if data.is_outdated()? {
+    if data.is_outdated() {
         return Ok(Err(format!(
             "{} is an older copy of this node's directory",
             data.path().display()

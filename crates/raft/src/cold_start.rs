@@ -10,12 +10,13 @@
 //! | A leader with a quorum                                  | The leader's log  | The same          |
 //! | All voters                                              | The longest log   | The same          |
 //! | A confirmed voter recently in touch with a leader       | The longest log   | No floor          |
+//! | All voters but those whose nodes have lost them         | The longest log   | No floor          |
 //! | None of these, until the wait has passed                | None is needed    | No floor          |
 //!
-//! The last two rows trade safety for availability where nothing suggests a loss. If there was one, [`crate::fork`] finds it.
+//! The last three rows trade safety for availability where nothing suggests a loss. If there was one, [`crate::fork`] finds it.
 //! A log that has dropped its tail is evidence, so such a replica waits without a limit.
 //!
-//! In those two cases the replica may also have forgotten a term in which it led. If it led in that term again, different
+//! In those three cases the replica may also have forgotten a term in which it led. If it led in that term again, different
 //! entries would have the same log id, and no fork could be found. It therefore skips many terms before it campaigns
 //! or votes, since any leader may hand over to it.
 //!
@@ -34,7 +35,7 @@ use types::{NodeId, PartitionId, ReplicaId};
 
 use crate::config::Timing;
 use crate::groups::Groups;
-use crate::network::last_logs::{self, LastLogId, LogEnd};
+use crate::network::last_logs::{self, LastLogId, LogEnd, LogEnds};
 use crate::peer::Peers;
 use crate::replica::Group;
 use crate::ticks;
@@ -161,11 +162,13 @@ impl VoteGuard {
         self.deadline.is_some_and(|at| Instant::now() >= at)
     }
 
-    /// Takes the responses of one round. `missing` has the nodes of the other voters.
-    fn observe(&self, own: LastLogId, others: &[LogEnd], missing: BTreeSet<NodeId>) {
+    /// Takes the responses of one round. `missing` has the nodes of the other voters, and `may_respond` says whether any of
+    /// those voters still exists.
+    fn observe(&self, own: LastLogId, others: &[LogEnd], missing: BTreeSet<NodeId>, may_respond: bool) {
         let longest = others.iter().map(|other| other.last).fold(own, Ord::max);
-        let has_witness = self.deadline.is_some() && others.iter().any(|other| !other.is_cold);
-        let is_complete = missing.is_empty() || has_witness;
+        let has_witness = others.iter().any(|other| !other.is_cold);
+        let is_log_intact = self.deadline.is_some();
+        let is_complete = missing.is_empty() || (is_log_intact && (has_witness || !may_respond));
         let of_leader = others
             .iter()
             .filter(|other| other.is_leader)
@@ -206,7 +209,8 @@ pub(crate) async fn run(groups: Weak<Groups>, peers: Weak<Peers>, timing: Timing
         } else {
             timing.tick()
         };
-        let ends = query_voters(&peers, &surveys, timing).await;
+        let mut ends = query_voters(&peers, &surveys, timing).await;
+        ends.discarded.extend(groups.lost_by_peers());
         join_all(surveys.iter().map(|survey| survey.conclude(&ends))).await;
         let opened = groups.opened();
         drop((groups, peers));
@@ -245,19 +249,19 @@ impl Survey {
         })
     }
 
-    async fn conclude(&self, ends: &BTreeMap<ReplicaId, LogEnd>) {
+    async fn conclude(&self, ends: &LogEnds) {
         let Some(group) = self.group.upgrade() else { return };
         let others = self.others.iter();
         let responses: Vec<LogEnd> = others
             .clone()
-            .filter_map(|(id, _)| ends.get(id).copied())
+            .filter_map(|(id, _)| ends.running.get(id).copied())
             .collect();
-        let missing = others
-            .filter(|(id, _)| !ends.contains_key(id))
-            .map(|(_, node)| *node);
+        let silent = others.filter(|(id, _)| !ends.running.contains_key(id));
+        let may_respond = silent.clone().any(|(id, _)| !ends.discarded.contains(id));
+        let missing = silent.map(|(_, node)| *node).collect();
         group
             .vote_guard
-            .observe(group.last_log(), &responses, missing.collect());
+            .observe(group.last_log(), &responses, missing, may_respond);
         // A higher term deposes a leader, so one that exists must have had the chance to reach this replica.
         let is_leaderless =
             !responses.is_empty() && group.vote_guard.opened_at.elapsed() >= group.timing.election_max();
@@ -281,7 +285,7 @@ pub(crate) async fn skip_terms(group: Arc<Group>) {
 }
 
 /// Sends each node one query for all groups.
-async fn query_voters(peers: &Arc<Peers>, surveys: &[Survey], timing: Timing) -> BTreeMap<ReplicaId, LogEnd> {
+async fn query_voters(peers: &Arc<Peers>, surveys: &[Survey], timing: Timing) -> LogEnds {
     let mut by_node: BTreeMap<NodeId, Vec<(PartitionId, ReplicaId)>> = BTreeMap::new();
     for survey in surveys {
         for (replica, node) in &survey.others {
@@ -295,5 +299,10 @@ async fn query_voters(peers: &Arc<Peers>, surveys: &[Survey], timing: Timing) ->
     let queries = by_node
         .iter()
         .map(|(node, replicas)| last_logs::query_ends(peers, *node, replicas, limit));
-    join_all(queries).await.into_iter().flatten().flatten().collect()
+    let mut all = LogEnds::default();
+    for ends in join_all(queries).await.into_iter().flatten() {
+        all.running.extend(ends.running);
+        all.discarded.extend(ends.discarded);
+    }
+    all
 }

@@ -26,6 +26,8 @@ pub(crate) struct Groups {
     tombstones: RwLock<BTreeSet<ReplicaId>>,
     /// Tombstoned replicas whose data has not been deleted yet.
     removing: Mutex<BTreeSet<(PartitionId, ReplicaId)>>,
+    /// The replicas that other nodes have reported as lost with their disks.
+    lost_by_peers: Mutex<BTreeSet<ReplicaId>>,
     /// Per-partition locks, held while a replica is opened or removed.
     partition_locks: Mutex<BTreeMap<PartitionId, Arc<tokio::sync::Mutex<()>>>>,
     opened: Arc<Notify>,
@@ -71,6 +73,14 @@ impl Groups {
 
     pub(crate) fn is_tombstoned(&self, replica: ReplicaId) -> bool {
         self.tombstones.read().contains(&replica)
+    }
+
+    pub(crate) fn record_lost_by_peer(&self, replicas: &[ReplicaId]) {
+        self.lost_by_peers.lock().extend(replicas);
+    }
+
+    pub(crate) fn lost_by_peers(&self) -> BTreeSet<ReplicaId> {
+        self.lost_by_peers.lock().clone()
     }
 
     /// Records that a removal has started.
@@ -127,6 +137,10 @@ impl Registry for Groups {
         // A stopped core cannot take part in an election.
         let is_running = open.group().metrics.borrow_watched().running_state.is_ok();
         is_running.then(|| open.group().log_end())
+    }
+
+    fn is_discarded(&self, replica: ReplicaId) -> bool {
+        self.is_tombstoned(replica)
     }
 
     fn record_fork(&self, partition: PartitionId, replica: ReplicaId, description: String) {

@@ -116,6 +116,10 @@ pub trait Registry: Send + Sync + 'static {
     fn log_end(&self, _partition: PartitionId, _replica: ReplicaId) -> Option<LogEnd> {
         None
     }
+    /// Whether this node has had the replica, and will never open it again.
+    fn is_discarded(&self, _replica: ReplicaId) -> bool {
+        false
+    }
     /// Takes the replica out of service, because it has committed an entry that its leader lacks.
     fn record_fork(&self, _partition: PartitionId, _replica: ReplicaId, _description: String) {}
     /// Records that the replica's log lacks `forgotten`, which it has acknowledged.

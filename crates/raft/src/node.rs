@@ -4,6 +4,7 @@
 //! awaits it, together with everything it calls, so without boxing every dependent crate would compile
 //! openraft again.
 
+mod lost;
 mod stop;
 mod tasks;
 mod time;
@@ -327,13 +328,6 @@ impl Node {
                 .map_err(|error| group_error(error.to_string()))?;
         }
         Ok(opened)
-    }
-
-    /// Prevents these replica ids from ever being opened.
-    pub fn tombstone(&self, replicas: &[ReplicaId]) {
-        replicas
-            .iter()
-            .for_each(|replica| self.groups.tombstone(*replica));
     }
 
     /// Shuts a replica down and deletes its state, then its log. In this order, a partly removed replica

@@ -159,7 +159,7 @@ fn damage_log(data: &Path, rng: &mut RandomStream) -> Result<EffectEvidence> {
 }
 
 fn return_to(data: &Path, copy: &Path) -> Result<EffectEvidence> {
-    // The controller was still starting. Its peers reject a copy from an earlier start, which then needs an operator.
+    // The controller was still starting. Its peers reject a copy from an earlier start, which then replaces all its replicas.
     if fs::read(data.join("boots")).ok() != fs::read(copy.join("boots")).ok() {
         fs::remove_dir_all(copy)?;
         return Ok(None);

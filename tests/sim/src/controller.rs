@@ -220,6 +220,7 @@ impl Controller {
             env,
             disk: self.disk.clone(),
             fatal: Arc::new(|text| panic!("fatal error during bootstrap: {text}")),
+            restart: Arc::new(|text| panic!("restart during bootstrap: {text}")),
         };
         server::init_on(
             &self.config.lock(),
@@ -247,7 +248,8 @@ impl Controller {
                 blocking: Blocking::Inline,
             },
             disk: self.disk.clone(),
-            fatal: self.clone().fatal(alive),
+            fatal: self.clone().fatal(alive.clone()),
+            restart: self.clone().fatal(alive),
         };
         let config = self.config.lock().clone();
         let repository = self

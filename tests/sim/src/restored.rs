@@ -43,6 +43,7 @@ impl ClusterRestorer for SimRestorer {
             env: self.env.clone(),
             disk: MemoryDisk::new(),
             fatal: Arc::new(|text| panic!("fatal error in the restored cluster: {text}")),
+            restart: Arc::new(|text| panic!("restart in the restored cluster: {text}")),
         };
         let selection = match point {
             RestorePoint::Set(set) => SetSelector::Number(SnapshotSetId(set)),

@@ -9,8 +9,12 @@ use auth::Now;
 use env::{Env, Resources};
 use machine::record::meta::NodeState;
 use server::config::{Config, Sizing};
+use std::convert::Infallible;
 use std::io::IsTerminal;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -130,6 +134,20 @@ fn local_time() -> Now {
     Now::unconfirmed(super::now_ms())
 }
 
+/// This machine. A restart replaces the process and keeps its id, so it needs no supervisor.
+fn host(config: &Config) -> node::Host {
+    let mut host = node::Host::production(&config.kernel(), Env::production());
+    let exit = host.fatal.clone();
+    host.restart = Arc::new(move |text| {
+        tracing::error!(text, "restarting");
+        logsink::flush();
+        let Err::<Infallible, _>(error) = std::env::current_exe()
+            .and_then(|program| Err(Command::new(program).args(std::env::args_os().skip(1)).exec()));
+        exit(&format!("{text}; cannot restart: {error}"));
+    });
+    host
+}
+
 async fn until_stopped(config: Config) -> Result {
     let mut signals = Signals::new()?;
     // The drain timeout applies separately to leader transfers, in-flight requests and stopping Raft groups.
@@ -145,9 +163,10 @@ async fn until_stopped(config: Config) -> Result {
     let presumed = presumed_endpoints(&config);
     let joining = Renewal::of_controller(&tls, move || presumed.clone(), local_time)
         .map(|renewal| tokio::spawn(renewal.run()));
+    let host = host(&config);
     // Handle signals during startup too: a joining node may wait a long time for admission.
     let node = tokio::select! {
-        started = server::Controller::start(config, Env::production()) => {
+        started = server::Controller::start_on(config, host, None) => {
             started.map_err(|error| Failure::failed(holdfast_client::chain(&error)))?
         }
         name = signals.next() => {
@@ -156,9 +175,9 @@ async fn until_stopped(config: Config) -> Result {
         }
     };
     joining.inspect(tokio::task::JoinHandle::abort);
-    let core = std::sync::Arc::downgrade(node.core());
+    let core = Arc::downgrade(node.core());
     let endpoints = move || core.upgrade().map_or(Vec::new(), |core| other_controllers(&core));
-    let core = std::sync::Arc::downgrade(node.core());
+    let core = Arc::downgrade(node.core());
     let now = move || core.upgrade().map_or_else(local_time, |core| Now::of(&core));
     if let Some(renewal) = Renewal::of_controller(&tls, endpoints, now) {
         tokio::spawn(renewal.run());

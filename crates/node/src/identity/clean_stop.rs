@@ -1,12 +1,11 @@
 //! What a node records about its log for its next start: a clean stop, or that the directory is an older copy.
 
 use super::file::Record;
+use super::repair::skipped_boots;
 use super::{DataDir, IdentityError};
 
 const NAME: &str = "stopped";
 const OUTDATED: &str = "outdated";
-/// More starts than an older copy of a directory is likely to have missed.
-const MISSED_BOOTS: u64 = 1 << 20;
 
 impl DataDir {
     /// The log's [sequence number](storage::LogStore::sequence) at the last clean stop, or 0 if there was none.
@@ -21,13 +20,13 @@ impl DataDir {
     }
 
     /// Makes the next start replace the log. Peers may then accept this node again, so its boot counter jumps past theirs.
-    pub(crate) fn mark_outdated(&self, boots: u64) -> Result<(), IdentityError> {
+    pub(crate) fn mark_outdated(&self, boots: u64, wall_ms: u64) -> Result<(), IdentityError> {
         self.write(OUTDATED, &Record::new(OUTDATED))?;
-        self.set_boots(boots.saturating_add(MISSED_BOOTS))
+        self.set_boots(skipped_boots(boots, wall_ms))
     }
 
-    pub(crate) fn is_outdated(&self) -> Result<bool, IdentityError> {
-        Ok(self.read(OUTDATED)?.is_some())
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.exists(OUTDATED)
     }
 
     /// Must follow the replacement of the log.

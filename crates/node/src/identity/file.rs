@@ -73,7 +73,6 @@ impl Record {
                 });
             }
         };
-        // Check the format version first, because another version may compute its checksum differently.
         let head = text.lines().next().unwrap_or_default();
         let format = head
             .strip_prefix("holdfast ")
@@ -81,12 +80,7 @@ impl Record {
         let Some((kind, format)) = format.and_then(|(kind, n)| Some((kind, n.parse::<u64>().ok()?))) else {
             return Err(corrupt(path, "invalid header line"));
         };
-        if format != FORMAT {
-            return Err(IdentityError::Version {
-                path: path.to_owned(),
-                found: format,
-            });
-        }
+        // Every format must keep this checksum, or a flipped bit in the version would look like another format.
         let Some((body, checksum)) = text.trim_end().rsplit_once("\nchecksum ") else {
             return Err(corrupt(
                 path,
@@ -95,6 +89,12 @@ impl Record {
         };
         if u64::from_str_radix(checksum, 16).ok() != Some(xxh3_64(format!("{body}\n").as_bytes())) {
             return Err(corrupt(path, "checksum does not match"));
+        }
+        if format != FORMAT {
+            return Err(IdentityError::Version {
+                path: path.to_owned(),
+                found: format,
+            });
         }
         if kind != name {
             return Err(corrupt(

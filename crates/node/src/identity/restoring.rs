@@ -63,7 +63,7 @@ impl DataDir {
     /// Writes the identity and removes the marker. The stores must be complete and closed.
     pub fn finish_restore(&self, identity: &Identity) -> Result<(), IdentityError> {
         self.mark_log_created()?;
-        self.write_identity(identity)?;
+        self.write_identity(super::IDENTITY, identity)?;
         self.disk.remove(MARKER).map_err(self.io_error("remove", MARKER))
     }
 

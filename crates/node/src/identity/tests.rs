@@ -73,13 +73,55 @@ fn every_flipped_byte_is_found() {
 }
 
 #[test]
+fn a_start_repairs_any_one_damaged_file() {
+    const WALL_MS: u64 = 1_800_000_000_000;
+    let (dir, data) = created();
+    std::fs::create_dir(dir.path().join("log")).expect("created");
+    let mut boots = data.begin_boot(&IDENTITY, WALL_MS).expect("started");
+    assert_eq!(boots, 1);
+    for name in [
+        "identity",
+        "identity-copy",
+        "boots",
+        "stopped",
+        "peers",
+        "gone",
+        "log-made",
+    ] {
+        data.record_clean_stop(7).expect("written");
+        data.store_peers(&[(NodeId(3), "h:1".into())]).expect("written");
+        data.add_tombstone(ReplicaId(4)).expect("written");
+        data.mark_log_created().expect("written");
+        let path = dir.path().join(name);
+        let good = std::fs::read(&path).expect("readable");
+        let flipped = (0..good.len()).map(|at| {
+            let mut bad = good.clone();
+            bad[at] ^= 2;
+            Some(bad)
+        });
+        for damaged in flipped.chain([Some(Vec::new()), None]) {
+            std::fs::write(&path, &good).expect("written");
+            match &damaged {
+                Some(bytes) => std::fs::write(&path, bytes).expect("written"),
+                None => std::fs::remove_file(&path).expect("removed"),
+            }
+            assert_eq!(data.identity().expect("readable"), Some(IDENTITY));
+            // At least a second passes between two starts.
+            let next = data.begin_boot(&IDENTITY, WALL_MS.max(boots * 1000));
+            assert!(*next.as_ref().expect("started") > boots, "{name}: {damaged:?}");
+            boots = next.expect("started");
+            data.read(name).expect("intact or absent");
+        }
+    }
+}
+
+#[test]
 fn unsupported_format_and_missing_identity_are_reported() {
     let (dir, data) = created();
     let path = dir.path().join("identity");
-    let text = std::fs::read_to_string(&path)
-        .expect("readable")
-        .replace("identity 1", "identity 7");
-    std::fs::write(&path, text).expect("written");
+    let body = "holdfast identity 7\n";
+    let checksum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
+    std::fs::write(&path, format!("{body}checksum {checksum:016x}\n")).expect("written");
     assert!(matches!(
         data.identity(),
         Err(IdentityError::Version { found: 7, .. })

@@ -1,7 +1,7 @@
 //! Queries the last log ids of another node's replicas, before a quick election or a leadership transfer, and after
 //! a cold start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,14 @@ pub struct LogEnd {
     pub(crate) is_leader: bool,
 }
 
+/// What nodes have said about their replicas.
+#[derive(Debug, Default)]
+pub(crate) struct LogEnds {
+    pub(crate) running: BTreeMap<ReplicaId, LogEnd>,
+    /// The replicas that will never run again.
+    pub(crate) discarded: BTreeSet<ReplicaId>,
+}
+
 pub(crate) fn comparable(id: Option<LogId>) -> LastLogId {
     id.map_or((0, 0, 0), |id| {
         (id.leader_id.term, id.leader_id.node_id, id.index)
@@ -42,6 +50,7 @@ pub(crate) async fn query(
 ) -> Result<BTreeMap<ReplicaId, LastLogId>, RequestError> {
     let ends = query_ends(peers, node, replicas, limit).await?;
     Ok(ends
+        .running
         .into_iter()
         .map(|(replica, end)| (replica, end.last))
         .collect())
@@ -53,7 +62,7 @@ pub(crate) async fn query_ends(
     node: NodeId,
     replicas: &[(PartitionId, ReplicaId)],
     limit: Duration,
-) -> Result<BTreeMap<ReplicaId, LogEnd>, RequestError> {
+) -> Result<LogEnds, RequestError> {
     let groups = replicas.iter().map(|(partition, replica)| LastLog {
         partition: partition.0,
         replica: replica.0,
@@ -61,6 +70,7 @@ pub(crate) async fn query_ends(
     });
     let request = convert::encode(&LastLogs {
         groups: groups.collect(),
+        discarded: Vec::new(),
     });
     let frame = frame(
         Kind::LastLog,
@@ -72,7 +82,10 @@ pub(crate) async fn query_ends(
     let response = peers.call(node, Lane::Control, frame, limit).await?;
     let response: LastLogs = convert::decode("last logs", response)
         .map_err(|error| RequestError::Unknown(format!("invalid response from node {node}: {error}")))?;
-    Ok(response.groups.into_iter().map(last).collect())
+    Ok(LogEnds {
+        running: response.groups.into_iter().map(last).collect(),
+        discarded: response.discarded.into_iter().map(ReplicaId).collect(),
+    })
 }
 
 fn last(group: LastLog) -> (ReplicaId, LogEnd) {
@@ -88,6 +101,10 @@ fn last(group: LastLog) -> (ReplicaId, LogEnd) {
 /// Responds with the last log id of each requested replica that is running on this node.
 pub(super) fn handle_query(registry: &dyn Registry, body: Bytes) -> Result<Bytes, Status> {
     let mut logs: peer::LastLogs = convert::decode("last logs", body)?;
+    let requested = logs.groups.iter().map(|group| group.replica);
+    logs.discarded = requested
+        .filter(|replica| registry.is_discarded(ReplicaId(*replica)))
+        .collect();
     logs.groups.retain_mut(|group| {
         let partition = PartitionId(group.partition);
         let replica = ReplicaId(group.replica);

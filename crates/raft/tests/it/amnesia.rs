@@ -177,3 +177,18 @@ async fn a_follower_whose_log_has_gone_back_is_reported_for_replacement() {
         assert_eq!(reported.is_some(), is_rolled_back, "{reported:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_lost_tail_waits_for_a_voter_that_its_node_has_discarded() {
+    for (start, elects) in [(RESTART, true), (ColdStart::LostTail, false)] {
+        let mut cluster = only_the_first_remembers(RESTART).await;
+        cluster.cold_starts.insert(1, start);
+        cluster.boot(2).await;
+        cluster.node(2).tombstone(&[replica_of(2)]);
+        reopen(&mut cluster, 1).await;
+        reopen(&mut cluster, 3).await;
+        pass_time(MARGIN).await;
+        let leads = cluster.replica(1).is_leader();
+        assert_eq!(leads, elects, "{start:?}");
+    }
+}

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 30;
 
 /// Writes each key with a log write of its own.
-async fn put_keys(cluster: &Cluster, position: usize, keys: std::ops::Range<usize>) -> Result<()> {
+pub(crate) async fn put_keys(cluster: &Cluster, position: usize, keys: std::ops::Range<usize>) -> Result<()> {
     let mut client = cluster.retrying_client(position).await?;
     for n in keys {
         client.put(format!("k/{n}"), "value", None).await?;
@@ -23,13 +23,13 @@ async fn put_keys(cluster: &Cluster, position: usize, keys: std::ops::Range<usiz
 }
 
 /// One linearizable read.
-async fn count_keys(cluster: &Cluster, position: usize) -> Result<usize> {
+pub(crate) async fn count_keys(cluster: &Cluster, position: usize) -> Result<usize> {
     let mut client = cluster.client(position).await?;
     let found = client.get("k/", Some(GetOptions::new().with_prefix())).await?;
     Ok(found.kvs().len())
 }
 
-async fn assert_has_keys(cluster: &Cluster, position: usize, expected: usize) -> Result<()> {
+pub(crate) async fn assert_has_keys(cluster: &Cluster, position: usize, expected: usize) -> Result<()> {
     let found = until("the node serves", TIMEOUT, || async {
         count_keys(cluster, position).await.map(Some)
     })
@@ -38,7 +38,7 @@ async fn assert_has_keys(cluster: &Cluster, position: usize, expected: usize) ->
     Ok(())
 }
 
-async fn wait_healthy(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn wait_healthy(cluster: &Cluster) -> Result<()> {
     until("the cluster is healthy", TIMEOUT, || async {
         cluster.holdfast(0, &["status", "--check"]).map(Some)
     })
@@ -55,7 +55,7 @@ async fn wait_not_ready(cluster: &Cluster, position: usize, reason: &str) -> Res
     .await
 }
 
-fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -77,7 +77,7 @@ fn write_ahead_file(data: &Path) -> Result<PathBuf> {
 }
 
 /// The offsets of the records in the last block of a write-ahead file.
-fn last_records(bytes: &[u8]) -> Vec<usize> {
+pub(crate) fn last_records(bytes: &[u8]) -> Vec<usize> {
     let next =
         |at: &usize| Some(at + 7 + usize::from(u16::from_le_bytes(*bytes.get(at + 4..)?.first_chunk()?)));
     let starts = std::iter::successors(Some(bytes.len().saturating_sub(1) / 32_768 * 32_768), next);
@@ -92,7 +92,7 @@ fn flip_record_header(data: &Path, byte: usize, mask: u8) -> Result<()> {
     Ok(fs::write(file, bytes)?)
 }
 
-fn replace_directory(dir: &Path, copy: &Path) -> Result<()> {
+pub(crate) fn replace_directory(dir: &Path, copy: &Path) -> Result<()> {
     fs::remove_dir_all(dir)?;
     copy_directory(copy, dir)
 }
@@ -289,74 +289,17 @@ async fn copy_of_a_stopped_controller_waits_like_any_other() -> Result<()> {
     assert_has_keys(&cluster, 2, KEYS).await
 }
 
-/// The ways to damage one file: its new contents, or `None` to delete it.
-fn damaged_versions(file: &Path, earlier: &Path) -> Result<Vec<(String, Option<Vec<u8>>)>> {
-    let bytes = fs::read(file)?;
-    let mut versions = vec![("deleted".to_owned(), None)];
-    let is_write_ahead = file.extension().is_some_and(|end| end == "log");
-    let mut offsets = vec![0, bytes.len() / 2, bytes.len().saturating_sub(1)];
-    if is_write_ahead {
-        offsets.extend(last_records(&bytes));
-    }
-    for at in offsets.into_iter().filter(|at| *at < bytes.len()) {
-        versions.push((format!("truncated at {at}"), Some(bytes[..at].to_vec())));
-        let mut flipped = bytes.clone();
-        flipped[at] ^= 1;
-        versions.push((format!("flipped at {at}"), Some(flipped)));
-    }
-    if let Ok(earlier) = fs::read(earlier)
-        && earlier != bytes
-    {
-        versions.push(("replaced by an earlier copy".to_owned(), Some(earlier)));
-    }
-    Ok(versions)
-}
-
-/// Starts the only controller. Returns the number of keys that it serves, or `None` if it exits or fails its status.
-async fn served_keys(cluster: &mut Cluster) -> Result<Option<usize>> {
-    let before = cluster.log(0)?.len();
-    cluster.start_node(0)?;
-    let found = until("the controller serves or says why not", TIMEOUT, || async {
-        let log = cluster.log_since(0, before)?;
-        if log.contains("ERROR") || log.contains("error:") {
-            return Ok(Some(None));
-        }
-        let read = tokio::time::timeout(Duration::from_secs(1), count_keys(cluster, 0));
-        Ok(Some(Some(read.await??)))
-    })
-    .await?;
-    cluster.kill(0)?;
-    Ok(found)
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn no_damage_to_one_file_loses_a_write_silently() -> Result<()> {
-    let mut cluster = Cluster::start_single(&[], 1).await?;
-    let data = cluster.nodes[0].data.clone();
-    let [earlier, intact] = ["earlier", "intact"].map(|name| cluster.dir.path().join(name));
-    put_keys(&cluster, 0, 0..3).await?;
-    cluster.stop(0).await?;
-    copy_directory(&data, &earlier)?;
-    cluster.start_node(0)?;
-    cluster.wait_ready(1).await?;
-    put_keys(&cluster, 0, 3..6).await?;
-    cluster.stop(0).await?;
-    copy_directory(&data, &intact)?;
-    for file in files_in(&intact)? {
-        let name = file.strip_prefix(&intact)?;
-        for (damage, contents) in damaged_versions(&file, &earlier.join(name))? {
-            replace_directory(&data, &intact)?;
-            match contents {
-                Some(contents) => fs::write(data.join(name), contents)?,
-                None => fs::remove_file(data.join(name))?,
-            }
-            let case = format!("{} {damage}", name.display());
-            let found = served_keys(&mut cluster).await.context(case.clone())?;
-            assert!(
-                found.is_none_or(|found| found == 6),
-                "{case}: {found:?} of 6 keys"
-            );
-        }
+async fn restarted_controllers_do_not_wait_for_one_that_has_lost_its_log() -> Result<()> {
+    let mut cluster = Cluster::start_with(&["raft.cold_start_wait_ms=600000"], Vec::new(), 1).await?;
+    put_keys(&cluster, 0, 0..KEYS).await?;
+    for position in 0..3 {
+        cluster.kill(position)?;
     }
-    Ok(())
+    fs::remove_dir_all(cluster.nodes[2].data.join("log"))?;
+    for position in 0..3 {
+        cluster.start_node(position)?;
+    }
+    assert_has_keys(&cluster, 2, KEYS).await?;
+    wait_healthy(&cluster).await
 }

@@ -308,8 +308,8 @@ async fn newer_format_is_rejected_and_left_intact() -> Result<()> {
     cluster.retrying_client(0).await?.put("k", "v", None).await?;
     cluster.stop(2).await?;
     let data = cluster.nodes[2].data.clone();
-    let identity = std::fs::read_to_string(data.join("identity"))?;
-    let newer = identity.replacen("identity 1", "identity 2", 1);
+    let body = "holdfast identity 2\n";
+    let newer = format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()));
     check_newer(&mut cluster, &data.join("identity"), newer.as_bytes()).await?;
     let marker = std::fs::read_dir(data.join("partitions").join("1"))?
         .filter_map(|file| Some(file.ok()?.path()))

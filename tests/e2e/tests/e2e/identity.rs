@@ -100,7 +100,7 @@ async fn copied_directory_is_rejected_while_the_original_runs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outdated_copy_of_a_directory_is_rejected_and_then_rebuilt() -> Result<()> {
+async fn outdated_copy_of_a_directory_restarts_and_is_rebuilt() -> Result<()> {
     let mut cluster = Cluster::start(3, 2).await?;
     cluster.stop(2).await?;
     let old = cluster.dir.path().join("old");
@@ -114,17 +114,17 @@ async fn outdated_copy_of_a_directory_is_rejected_and_then_rebuilt() -> Result<(
     copy_directory(&old, &cluster.nodes[2].data)?;
     let load = Load::start_light(cluster.endpoints()[..2].to_vec(), 4);
     load.progress(100, TIMEOUT).await?;
-    let expected = [
-        "node 3 runs on an older copy of the data directory",
-        "start it again",
-    ];
-    assert_rejected(&mut cluster, 2, expected).await?;
     cluster.start_node(2)?;
     e2e::until("its replicas are replaced", TIMEOUT, || async {
         let was_moved = cluster.log(2)?.contains("moved the damaged stores");
         Ok((was_moved && !cluster.nodes[2].data.join("damaged").exists()).then_some(()))
     })
     .await?;
+    assert!(
+        cluster
+            .log(2)?
+            .contains("node 3 runs on an older copy of the data directory")
+    );
     cluster.wait_ready(3).await?;
     cluster.assert_nothing_lost(load).await
 }

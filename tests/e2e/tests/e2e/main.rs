@@ -14,6 +14,7 @@ mod connections;
 mod console;
 mod costs;
 mod credentials;
+mod damage;
 mod data_dir;
 mod debug_bundle;
 mod defaults;

@@ -160,7 +160,9 @@ async fn dev_runs_three_nodes_and_restarts_them_with_their_data() -> Result<()> 
     dev.stop(3).await?;
 
     // `dev` does not wait for the replicas of a node that fails to start.
-    std::fs::write(dir.join("node-3/data/identity"), "damaged")?;
+    for name in ["identity", "identity-copy"] {
+        std::fs::write(dir.join("node-3/data").join(name), "damaged")?;
+    }
     let started = Instant::now();
     let dev = Dev::start(&dir, base, 3).await?;
     ensure!(dev.ready.starts_with("ready: 2 controllers"), "{}", dev.ready);

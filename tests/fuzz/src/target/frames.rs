@@ -139,6 +139,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             is_cold: true,
             is_leader: false,
         }],
+        discarded: vec![3],
     };
     let propose = fixture::command(fixture::put("a", "1", 0));
     let bodies = [
