@@ -359,7 +359,8 @@ impl Hooks for Archiver {
             let has_stopped = progress.index.is_none() || progress.lag() >= self.reported_lag();
             progress.forked_at.is_some() && has_stopped
         };
-        if report.repository_trouble.is_empty() && self.progress.lock().values().any(is_forked) {
+        report.archive_forked = self.progress.lock().values().any(is_forked);
+        if report.repository_trouble.is_empty() && report.archive_forked {
             report.repository_trouble = format!("the log archive has stopped: {FORKED}; {FORK_ADVICE}");
         }
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use machine::record::meta::Change;
 use machine::record::snapshot::{self as records, Begin, Label, RequestedPartition};
 use node::{Core, meta_command};
+use repository::log_archive::SegmentId;
 use repository::{Error, Repository, SetManifest};
 use tokio::time::{Instant, sleep};
 use types::PartitionId;
@@ -65,6 +66,9 @@ struct Checker {
     next_check: Instant,
     next_set: Instant,
     backoff: Duration,
+    /// A segment of the meta partition that has been seen, and when to look for it again.
+    witness: Option<SegmentId>,
+    next_look: Instant,
 }
 
 /// Checks the archive while this node leads the meta partition, or stands in for the leader. Never returns.
@@ -80,6 +84,8 @@ pub(super) async fn run(core: Arc<Core>, archiver: Arc<Archiver>) {
                 next_check: Instant::now(),
                 next_set: Instant::now(),
                 backoff: Duration::ZERO,
+                witness: None,
+                next_look: Instant::now(),
             });
             checker.step(&core, &archiver).await;
         } else {
@@ -118,8 +124,36 @@ impl Checker {
         !is_behind && needed.all(|id| archiver.progress_of(*id).complete_at.is_some())
     }
 
+    /// Brings the next check forward if a segment has disappeared. That costs one request, and a check one per partition.
+    async fn look_for_deletion(&mut self, archiver: &Archiver) {
+        let Some(archived) = archiver.progress_of(PartitionId::META).index else {
+            return;
+        };
+        if Instant::now() < self.next_look {
+            return;
+        }
+        self.next_look = Instant::now() + archiver.reported_lag();
+        let from = self.witness.map_or(archived, |witness| witness.last);
+        let listing = archiver
+            .snapshotter
+            .query_repository(
+                move |repository| async move { repository.segments(PartitionId::META, from).await },
+            );
+        // The uploads report a repository that fails.
+        let Ok(listed) = listing.await else { return };
+        let mut ids = listed.iter().map(|segment| segment.id).filter(|id| !id.is_mark());
+        if self
+            .witness
+            .is_some_and(|witness| ids.clone().all(|id| id != witness))
+        {
+            self.next_check = Instant::now();
+        }
+        self.witness = ids.next_back();
+    }
+
     async fn step(&mut self, core: &Core, archiver: &Archiver) {
         let tolerance = CURRENT_LAG * archiver.interval;
+        self.look_for_deletion(archiver).await;
         let is_current = self.observe(core, archiver, tolerance).await;
         let now = Instant::now();
         let is_taking_set = !matches!(core.read_meta(records::is_taking_set), Ok(Some(false)));

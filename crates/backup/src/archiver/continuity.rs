@@ -1,4 +1,4 @@
-//! Checks that a partition's archived log is a prefix of its own, before the first upload of each term continues it.
+//! Checks that a partition's archived log is a prefix of its own, before the first upload after an election or a restart.
 //!
 //! A cluster that returns from a disk image commits other entries at indexes that are already archived, even in the same
 //! terms. A batch carries its time, so one that is equal in both logs shows that they are equal up to it.

@@ -14,9 +14,9 @@ use raft::{CommittedBatch, CommittedLog, Replica};
 use repository::log_archive::{ArchivedBatch, ListedSegment, OwnerChange, Segment, SegmentId};
 use repository::{Cause, Error, QueuePosition, Repository};
 use tokio::time::{Instant, sleep};
-use types::PartitionId;
 use types::injected_bug::{self, InjectedBug};
 use types::limits::{ARCHIVE_SEGMENT_BYTES, CLOCK_SKEW_MS};
+use types::{BootId, PartitionId};
 
 use super::continuity::{self, Continuity};
 use super::{Archiver, FOLLOWER_DELAY, FORKED};
@@ -32,11 +32,19 @@ pub(super) struct Uploader {
     mark: Option<SegmentId>,
     /// Since when the repository has been reachable, and has lacked entries that this replica has purged.
     lacking_since: Option<Instant>,
-    /// The Raft term in which the log was last found to continue the archive.
-    compared_term: Option<u64>,
+    /// When the log was last found to continue the archive.
+    compared_in: Option<Epoch>,
     /// The changes that the map still lists, and that have been uploaded.
     owner_changes: BTreeSet<OwnerChange>,
     has_failed: bool,
+}
+
+/// A period in which no disk can have gone back unnoticed. One that has may elect a new leader, or follow one that was
+/// paused meanwhile, but it takes a restart.
+#[derive(PartialEq)]
+struct Epoch {
+    term: u64,
+    peers: Vec<BootId>,
 }
 
 /// The point up to which a round archives the log.
@@ -232,14 +240,16 @@ impl Uploader {
         let purged = round.replica.log_indexes().purged;
         let progress = round.archiver.progress_of(partition);
         let mut archived = progress.index.filter(|index| *index >= purged);
-        // A new leader may have been elected by a disk that has forgotten archived entries.
-        let term = Some(round.replica.status().term);
-        if archived.is_none() || self.compared_term != term {
+        let epoch = Some(Epoch {
+            term: round.replica.status().term,
+            peers: round.core.raft().peers().iter().map(|peer| peer.boot).collect(),
+        });
+        if archived.is_none() || self.compared_in != epoch {
             let listed = round.repository.segments(partition, purged).await?;
             if !round.continues(&listed).await? {
                 return Ok(None);
             }
-            self.compared_term = term;
+            self.compared_in = epoch;
             let last = listed.last().map(|segment| segment.id.last);
             archived = archived.or(last).or((purged == 0).then_some(0));
         }

@@ -167,12 +167,22 @@ impl RestoreCall {
         let snapshotter = self.snapshotter.clone();
         let request = self.request.clone();
         let env = self.service.core().env().clone();
+        let own_cluster = self.service.core().cluster_id();
         let finding = self.snapshotter.spawn(async move {
             let selector = selector(&request);
             let cluster = Some(ClusterId(request.cluster_id)).filter(|id| id.0 != 0);
             let scope = Scope::Slot(Slot::of_namespace(&request.namespace));
             let source = if request.from.is_empty() {
                 let own = snapshotter.repository().await?;
+                let is_own_cluster = cluster.is_none_or(|cluster| cluster == own_cluster);
+                if is_own_cluster
+                    && request.set == 0
+                    && request.until_ms == 0
+                    && matches!(request.to_ms, 0 | u64::MAX)
+                {
+                    let with_archive = selector != SetSelector::Latest;
+                    snapshotter.check_latest_is_own(&own, with_archive).await?;
+                }
                 let repository = cluster.map_or(own.clone(), |cluster| own.for_cluster(cluster));
                 RestoreSource::for_scope(repository, &snapshotter.settings().url, scope, selector).await?
             } else {

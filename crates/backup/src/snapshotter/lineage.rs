@@ -27,6 +27,7 @@ use node::{Core, ServerError};
 use parking_lot::Mutex;
 use repository::{Cause, Error, Repository, SetId};
 use tokio::time::Instant;
+use types::PartitionId;
 use types::injected_bug::{self, InjectedBug};
 
 use super::Snapshotter;
@@ -252,6 +253,36 @@ impl Snapshotter {
         };
         self.record_unusable(&error);
         Err(error)
+    }
+
+    /// Fails if the newest data in the repository is from an abandoned history, which a restore must not take for the
+    /// latest. Must be called on the snapshot runtime.
+    pub(crate) async fn check_latest_is_own(
+        &self,
+        repository: &Repository,
+        with_archive: bool,
+    ) -> Result<(), Error> {
+        let Some(core) = self.core() else {
+            return Ok(());
+        };
+        let mut is_abandoned = match repository.newest_set().await?.id {
+            Some(id) => is_foreign(&core, repository, id).await?,
+            None => false,
+        };
+        if with_archive {
+            let reports = core.collect_reports(&[PartitionId::META.0], false).await;
+            is_abandoned |= reports.values().any(|report| report.archive_forked);
+        }
+        if is_abandoned {
+            let text = "it holds another history of this cluster, as after a return to a disk image; to restore from that \
+                        history, name a set or a time from `holdfast snapshot list`";
+            return Err(Error::new(
+                "restore the latest state from",
+                "the repository",
+                Cause::Invalid(text.to_owned()),
+            ));
+        }
+        Ok(())
     }
 
     /// Like [`Snapshotter::check_lineage`], but shares the check among the partitions of a job.

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::{Cluster, secure, until};
-use holdfast_client::v1;
+use e2e::{Cluster, native, secure, until};
+use holdfast_client::{NodeId, PartitionId, v1};
 use holdfast_tls::Certificate;
 use pki::{Authority, Key, Kind, ProvenKey, Subject, Validity};
 
@@ -138,4 +138,48 @@ async fn only_controller_serves_once_its_clock_is_corrected() -> Result<()> {
     fs::write(cluster.tls_dir().join("controller.crt"), future)?;
     cluster.start_node(0)?;
     wait_status(&cluster, 0, <[String]>::is_empty).await
+}
+
+/// The controller takes its clock for an outage that has outlasted the certificate, so it must renew.
+#[tokio::test(flavor = "multi_thread")]
+async fn clock_past_the_expiry_leaves_an_ordinary_certificate_once_it_is_corrected() -> Result<()> {
+    let mut cluster = start(3).await?;
+    let before = serial(&cluster)?;
+    restart(&mut cluster, 2, 400)?;
+    until("the certificate is renewed", TIMEOUT, || async {
+        Ok((serial(&cluster)? != before).then_some(()))
+    })
+    .await?;
+    restart(&mut cluster, 2, 0)?;
+    wait_status(&cluster, 2, <[String]>::is_empty).await?;
+    until("the certificate has the usual lifetime", TIMEOUT, || async {
+        let current = Certificate::read_all(&cluster.tls_dir().join("controller.crt"))?.swap_remove(0);
+        Ok((u128::from(current.lifetime_ms()) < 2 * LIFETIME.as_millis()).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn meta_leader_with_a_wrong_clock_keeps_to_the_snapshot_schedule() -> Result<()> {
+    // The coordinator looks at the schedule every 10 s.
+    const WATCHED_MS: u64 = 22_000;
+    let mut cluster = Cluster::start(3, 1).await?;
+    restart(&mut cluster, 2, 25)?;
+    wait_status(&cluster, 2, |problems| {
+        problems.iter().all(|problem| problem.contains("its clock"))
+    })
+    .await?;
+    let api = native::client(&cluster)?;
+    cluster.holdfast(0, &["snapshot", "schedule", "--interval", "1h"])?;
+    cluster.holdfast(0, &["snapshot", "create", "--wait"])?;
+    let before = api.snapshot_jobs(true).await?.len();
+    let end_ms = api.status().await?.time_ms + WATCHED_MS;
+    until("the schedule has been evaluated twice", TIMEOUT, || async {
+        // The balancer may move the leadership away again.
+        native::transfer_leader(&api, PartitionId::META, NodeId(3)).await?;
+        Ok((api.status().await?.time_ms > end_ms).then_some(()))
+    })
+    .await?;
+    assert!(api.snapshot_jobs(true).await?.len() <= before + 1);
+    Ok(())
 }

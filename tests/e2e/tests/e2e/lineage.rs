@@ -10,11 +10,13 @@ use e2e::{Cluster, native, retry, until};
 use etcd_client::GetOptions;
 use holdfast_client::{NodeId, Options, PartitionId, connect_kv};
 
+use crate::amnesia::{files_in, replace_directory};
 use crate::identity::copy_directory;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const CREATE: &str = "snapshot create --wait";
 const CREATE_ANEW: &str = "snapshot create --wait --new-repository";
+const ARCHIVE: [&str; 2] = ["snapshots.archive=true", "snapshots.archive_interval_ms=200"];
 const FORKED: &str = "another history of this cluster";
 
 async fn put(cluster: &Cluster, key: &str, times: usize) -> Result<()> {
@@ -105,6 +107,11 @@ async fn cluster_from_a_disk_image_adds_no_set_to_the_abandoned_ones() -> Result
         cli.check(command, 1, &[FORKED])?;
     }
     wait_for_problems(&cli, FORKED).await?;
+    cli.check(
+        "restore --namespace default --as latest",
+        1,
+        &[FORKED, "name a set"],
+    )?;
     // The abandoned history stays available.
     cli.check("restore --namespace default --as abandoned --set 1", 0, &[])?;
 
@@ -117,8 +124,7 @@ async fn cluster_from_a_disk_image_adds_no_set_to_the_abandoned_ones() -> Result
 /// The present log is shorter than the archive at first, and has overtaken it when the archive is turned on again.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_from_a_disk_image_does_not_continue_the_abandoned_archive() -> Result<()> {
-    let archive = ["snapshots.archive=true", "snapshots.archive_interval_ms=200"];
-    let mut cluster = Cluster::start_single(&archive, 1).await?;
+    let mut cluster = Cluster::start_single(&ARCHIVE, 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     wait_until_archived(&cli).await?;
     restart(&mut cluster, take_image).await?;
@@ -129,6 +135,11 @@ async fn cluster_from_a_disk_image_does_not_continue_the_abandoned_archive() -> 
     put(&cluster, "current", 60).await?;
     restart(&mut cluster, |_| Ok(())).await?;
     wait_for_problems(&cli, FORKED).await?;
+    cli.check(
+        "restore --namespace default --as latest --to latest",
+        1,
+        &[FORKED],
+    )?;
 
     restart(&mut cluster, move_repository).await?;
     cli.check(CREATE_ANEW, 0, &[])?;
@@ -137,6 +148,81 @@ async fn cluster_from_a_disk_image_does_not_continue_the_abandoned_archive() -> 
     assert_eq!(
         restored_keys(&cluster, &cli, "--to latest").await?,
         ["current", "later"]
+    );
+    Ok(())
+}
+
+/// The third controller has compared its log with the archive once, and keeps running while the others write and forget.
+#[tokio::test(flavor = "multi_thread")]
+async fn controller_that_outlives_a_rollback_does_not_overwrite_the_archive() -> Result<()> {
+    let settings = [ARCHIVE[0], ARCHIVE[1], "raft.cold_start_wait_ms=0"];
+    let mut cluster = Cluster::start_with(&settings, Vec::new(), 1).await?;
+    let cli = Cli::new(&cluster.nodes[1].client)?;
+    native::transfer_leader(&native::client(&cluster)?, PartitionId(1), NodeId(3)).await?;
+    put(&cluster, "first", 1).await?;
+    wait_until_archived(&cli).await?;
+
+    // After the restart, the frozen controller has no connection on which entries could wait for it.
+    cluster.signal(2, libc::SIGSTOP)?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    copy_directory(&cluster.nodes[1].data, &image(&cluster))?;
+    cluster.start_node(0)?;
+    cluster.start_node(1)?;
+    until("the first controller listens", TIMEOUT, || async {
+        cluster.retrying_client(0).await.map(Some)
+    })
+    .await?;
+    put(&cluster, "abandoned", 20).await?;
+    wait_until_archived(&cli).await?;
+    cluster.kill(0)?;
+    cluster.kill(1)?;
+    replace_directory(&cluster.nodes[1].data, &image(&cluster))?;
+    cluster.start_node(1)?;
+    cluster.signal(2, libc::SIGCONT)?;
+
+    let mut client = cluster.retrying_client(2).await?;
+    let api = cluster.admin().client_at(&cluster, 2)?;
+    native::transfer_leader(&api, PartitionId(1), NodeId(3)).await?;
+    for _ in 0..60 {
+        client.put("current", "value", None).await?;
+    }
+    until("the third controller finds the fork", TIMEOUT, || async {
+        let log = cluster.log(2)?;
+        let found = log
+            .lines()
+            .any(|line| line.contains("archive of partition 1") && line.contains(FORKED));
+        Ok(found.then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_archive_is_noticed_and_continued_from_a_new_set() -> Result<()> {
+    let cluster = Cluster::start_single(&ARCHIVE, 1).await?;
+    let cli = Cli::new(&cluster.nodes[0].client)?;
+    wait_until_archived(&cli).await?;
+    // The checks are frequent for a while after a start.
+    let calm_ms = cli.json("status")?["time_ms"].as_u64().context("no time")? + 12_000;
+    until("the checks have become rare", TIMEOUT, || async {
+        Ok((cli.json("status")?["time_ms"].as_u64() > Some(calm_ms)).then_some(()))
+    })
+    .await?;
+    put(&cluster, "before", 1).await?;
+    wait_until_archived(&cli).await?;
+    for file in files_in(cluster.repository().replace("file://", "").as_ref())? {
+        if file
+            .ancestors()
+            .any(|path| path.ends_with("log/0") || path.ends_with("log/1"))
+        {
+            fs::remove_file(file)?;
+        }
+    }
+    put(&cluster, "later", 1).await?;
+    wait_until_archived(&cli).await?;
+    assert_eq!(
+        restored_keys(&cluster, &cli, "--to latest").await?,
+        ["before", "later"]
     );
     Ok(())
 }
