@@ -6,6 +6,7 @@
 //! - `archiver`: on every node, uploads the committed Raft logs, from which a restore can go beyond a set.
 //! - [`restore`]: builds a new cluster, or one namespace, from a set.
 //! - `access`: copies the users, roles and secrets of a restored namespace.
+//! - `revocations`: keeps a restore from bringing back revoked credentials.
 //! - `backups`: the `holdfast.v1.Backups` API, for the data of services.
 //!
 //! The repository format and its permits are in crate `repository`.
@@ -19,6 +20,7 @@ mod metrics;
 mod problems;
 mod quorum;
 pub mod restore;
+mod revocations;
 pub mod service;
 mod snapshotter;
 mod spans;
@@ -97,6 +99,7 @@ pub fn register(
     if let Some(snapshotter) = &snapshotter {
         registry.task(coordinator::sweep_periodically(core.clone(), snapshotter.clone()));
         registry.task(snapshotter::sample_load(core.clone(), snapshotter.clone()));
+        registry.task(revocations::store_changes(auth.clone(), snapshotter.clone()));
         registry.task(snapshotter::monitor_health(snapshotter.clone()));
         registry.graceful_task(snapshotter::run_attempts(
             core.clone(),

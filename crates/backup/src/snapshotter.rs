@@ -263,6 +263,12 @@ impl Snapshotter {
         }
     }
 
+    /// The id of the key with which this node encrypts, if any.
+    pub(crate) async fn key_id(&self) -> Option<String> {
+        let keys = self.keys().await.ok()?;
+        keys.primary().map(|key| key.id().to_string())
+    }
+
     /// Opens the repository for writing. It is created only if the cluster has had none, or starts a new one.
     async fn prepare(&self, settings: &repository::Config) -> Result<Repository, Error> {
         match &self.store {

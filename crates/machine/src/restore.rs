@@ -32,6 +32,7 @@ use crate::apply::Context;
 use crate::guard::GuardPolicy;
 use crate::outcome::Change;
 use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord};
+use crate::record::auth;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
 use crate::record::meta::{Moves, SlotMap};
@@ -203,10 +204,11 @@ impl Plan {
     }
 
     /// Returns the changes for the meta partition, whose records are in `view`. Sessions, schedules,
-    /// settings, access control and the audit log are kept.
+    /// settings, the audit log and, apart from the change `access`, access control are kept.
     /// The old cluster's snapshot jobs, tasks and latest snapshots are removed.
-    pub fn cluster(&self, view: &dyn View) -> Result<Vec<Change>, ViewError> {
+    pub fn cluster(&self, view: &dyn View, access: &auth::Update) -> Result<Vec<Change>, ViewError> {
         let mut context = restore_context(view)?;
+        crate::apply::meta::overwrite_auth_entries(&mut context, access)?;
         // A namespace that is missing from the map was deleted after this snapshot was taken.
         let kept = |id: u32| self.namespaces.iter().any(|namespace| namespace.id == id);
         crate::apply::meta::remove_auth_entries(&mut context, |id| !kept(id))?;

@@ -40,7 +40,7 @@ pub enum Keys {
 
 impl Keys {
     /// The key that encrypts, if any does.
-    pub(crate) fn primary(&self) -> Option<&Key> {
+    pub fn primary(&self) -> Option<&Key> {
         match self {
             Keys::Encrypt(keyring) => Some(keyring.primary()),
             Keys::None | Keys::Decrypt(_) => None,

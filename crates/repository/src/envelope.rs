@@ -44,6 +44,8 @@ pub enum Kind {
     Segment = b'L' as isize,
     /// The marks of the log archive's idle partitions.
     Marks = b'K' as isize,
+    /// A cluster's latest credentials.
+    Credentials = b'T' as isize,
     /// Blocks publishing under its name; see `intent`. It is smaller than any valid manifest.
     Tombstone = b'V' as isize,
 }

@@ -14,6 +14,7 @@ mod backup;
 mod catalog;
 mod classify;
 mod config;
+mod credentials;
 mod duty_cycle;
 mod encryption;
 pub mod envelope;
@@ -47,6 +48,7 @@ pub use backup::{
 };
 pub use catalog::{CatalogEntry, InlineManifest, NewestSet};
 pub use config::Config;
+pub use credentials::StoredCredentials;
 pub use duty_cycle::DutyCycle;
 pub use encryption::Keys;
 pub use error::{Cause, Error};

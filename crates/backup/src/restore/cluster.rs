@@ -19,6 +19,7 @@ use storage::{AppliedPosition, PartitionStore, Stores};
 use types::{ClusterId, Incarnation, NodeId, PartitionId, ReplicaId};
 
 use super::{RestoreError, RestoreSource, Workspace, owners};
+use crate::revocations::LatestCredentials;
 
 /// The position of a partition that continues no earlier Raft log.
 pub(super) const FIRST_LOG_ID: peer::LogId = peer::LogId {
@@ -34,6 +35,7 @@ pub(super) struct NewCluster {
     pub(super) blocking: Blocking,
     pub(super) plan: Arc<Plan>,
     map: Arc<ClusterMap>,
+    credentials: Arc<LatestCredentials>,
     /// The slots that start empty although their partition has a source.
     pub(super) lost_slots: SlotSet,
 }
@@ -179,12 +181,19 @@ where
             .into());
         }
         let map = map.read(&stores, blocking).await?;
+        let credentials = match origin.repository {
+            Some(repository) => LatestCredentials::read(repository)
+                .await
+                .map_err(RestoreError::from)?,
+            None => LatestCredentials::default(),
+        };
         let plan = plan(host, &identity, &map, origin).await?;
         let filled = fill(NewCluster {
             stores: stores.clone(),
             blocking,
             plan: Arc::new(plan),
             map: Arc::new(map),
+            credentials: Arc::new(credentials),
             lost_slots: SlotSet::default(),
         })
         .await;
@@ -236,7 +245,10 @@ impl NewCluster {
         lost: &SlotSet,
     ) -> io::Result<Vec<Change>> {
         let changes = match partition {
-            PartitionId::META => self.plan.cluster(view),
+            PartitionId::META => self
+                .credentials
+                .revocations(view)
+                .and_then(|revocations| self.plan.cluster(view, &revocations)),
             _ => restore::partition(view, &self.map, partition, lost, self.plan.jump()),
         };
         changes.map_err(io::Error::other)

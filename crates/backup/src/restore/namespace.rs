@@ -21,6 +21,7 @@ use types::PartitionId;
 use super::source::space_of;
 use super::timeline::format_time;
 use super::{RestoreError, RestoreSource, Workspace, revision};
+use crate::revocations::LatestCredentials;
 
 /// A namespace in a downloaded snapshot. Dropping it deletes the local files.
 pub struct FetchedNamespace {
@@ -96,13 +97,14 @@ impl Entry {
             };
             let records = uncounted.load(source, partition).await?;
             let name = name.to_owned();
+            let credentials = LatestCredentials::read(source.repository()).await?;
             let read = workspace.blocking.run(move || {
                 // A set's own map is newer than its snapshot of the meta partition, but older than a replayed one.
                 if time.is_some() {
                     entry = Entry::find(&meta::read(&*records)?, &name);
                 }
                 if let Some(entry) = &mut entry {
-                    entry.access = auth::in_namespaces(&*records, |id| id == entry.space.namespace.0)?;
+                    entry.access = credentials.entries_of(&*records, entry.space.namespace.0)?;
                 }
                 Ok::<_, ViewError>(entry)
             });

@@ -206,6 +206,11 @@ impl Snapshotter {
         Ok(read.map_err(meta_error)?.flatten().unwrap_or(Expected::Nothing))
     }
 
+    /// Whether the repository is known to hold a snapshot of this cluster.
+    pub(crate) fn has_snapshots(&self) -> bool {
+        matches!(self.expected(), Ok(Expected::Snapshots | Expected::Set(_)))
+    }
+
     fn newest_job(&self) -> u64 {
         let counters = self
             .core()

@@ -30,7 +30,7 @@ mod routes;
 mod sites;
 mod snapshots;
 
-pub(crate) use auth::{append_audit, remove_auth_entries};
+pub(crate) use auth::{append_audit, overwrite_auth_entries, remove_auth_entries};
 
 /// Handles `Meta`. Increments the map's revision if the map changed.
 pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<CommandResult, CommandError> {

@@ -377,7 +377,9 @@ fn restored_cluster_starts_on_one_node() {
         Err(PlanError::NoCluster)
     );
     let plan = Plan::new(map.clone(), &occasion()).expect("there is a cluster");
-    let changes = plan.cluster(&new.view).expect("memory never fails");
+    let changes = plan
+        .cluster(&new.view, &Default::default())
+        .expect("memory never fails");
     commit(&mut new, changes);
 
     let before = map.cluster.expect("bootstrapped");
@@ -427,7 +429,9 @@ fn counters_and_generations_jump_after_restore() {
     };
     let before = counters(&machine);
     let plan = Plan::new(read(&machine), &occasion()).expect("there is a cluster");
-    let changes = plan.cluster(&machine.view).expect("memory never fails");
+    let changes = plan
+        .cluster(&machine.view, &Default::default())
+        .expect("memory never fails");
     commit(&mut machine, changes);
     assert_eq!(counters(&machine), before.map(|number| number + ID_JUMP));
 }
@@ -447,7 +451,9 @@ fn late_changes_of_the_old_cluster_are_refused() {
     machine.reply(in_meta_session(0, Body::SessionOpen(SessionOpen {})));
     assert_eq!(refused(&mut machine, in_meta_session(1, freeze(true))), None);
     let plan = Plan::new(read(&machine), &occasion()).expect("there is a cluster");
-    let changes = plan.cluster(&machine.view).expect("memory never fails");
+    let changes = plan
+        .cluster(&machine.view, &Default::default())
+        .expect("memory never fails");
     commit(&mut machine, changes);
     // Actions that are not commands are fenced too.
     let new = crate::record::session::is_new(&machine.view, Space::PARTITION, CLIENT, 2);

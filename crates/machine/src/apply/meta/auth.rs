@@ -111,6 +111,32 @@ pub(crate) fn remove_auth_entries(
     advance_revision(context, bytes).map(drop)
 }
 
+/// Makes a change to the entries of a restored cluster, whose revision then exceeds the change's.
+pub(crate) fn overwrite_auth_entries(context: &mut Context<'_>, update: &Update) -> Result<(), ViewError> {
+    if update.delete.is_empty() && update.put.is_empty() {
+        return Ok(());
+    }
+    let overlay = &context.overlay;
+    let mut state = auth::state(overlay)?;
+    for key in update
+        .delete
+        .iter()
+        .chain(update.put.iter().map(|entry| &entry.key))
+    {
+        if let Some(old) = auth::entry(overlay, key)? {
+            state.bytes = state.bytes.saturating_sub(old.encoded_len() as u64);
+            overlay.remove(key.encoded())?;
+        }
+    }
+    for entry in &update.put {
+        state.bytes += entry.encoded_len() as u64;
+        overlay.put(entry.key.encoded(), encode(entry))?;
+    }
+    state.revision = state.revision.max(update.revision);
+    overlay.put(key::single(Space::PARTITION, Kind::AuthState), encode(&state))?;
+    advance_revision(context, state.bytes).map(drop)
+}
+
 /// Records a change to the entries, and returns the new revision.
 fn advance_revision(context: &mut Context<'_>, bytes: u64) -> Result<u64, ViewError> {
     let revision = auth::state(&context.overlay)?.revision + 1;

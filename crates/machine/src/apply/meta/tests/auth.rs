@@ -115,7 +115,7 @@ fn restore_keeps_the_entries_of_the_namespaces_in_the_map() {
     let mut newer = map(&replica);
     newer.namespaces.retain(|namespace| namespace.name != "team");
     let plan = crate::restore::Plan::new(newer, &crate::restore::tests::occasion()).unwrap();
-    let changes = plan.cluster(&replica.view).unwrap();
+    let changes = plan.cluster(&replica.view, &Default::default()).unwrap();
     replica.view.commit(&changes);
     assert_eq!(stored(&replica), (2, entries[..2].to_vec()));
     let ids: Vec<u64> = audit::read(&replica.view)

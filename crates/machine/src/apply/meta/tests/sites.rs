@@ -88,7 +88,9 @@ fn restore_takes_them_from_the_map_which_may_be_newer_than_the_snapshot() {
     }
     let newest = map(&replica);
     let plan = Plan::new(newest.clone(), &crate::restore::tests::occasion()).expect("there is a cluster");
-    let changes = plan.cluster(&snapshot).expect("memory never fails");
+    let changes = plan
+        .cluster(&snapshot, &Default::default())
+        .expect("memory never fails");
     snapshot.commit(&changes);
     let restored = read(&snapshot).expect("memory never fails");
     assert_eq!(
