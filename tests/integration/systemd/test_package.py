@@ -183,7 +183,7 @@ class PackageTest(unittest.TestCase):
         for pid, user, capabilities, files in [
             (controller, "holdfast", 0, 524288),
             (agent, "holdfast-agent", 0, 65536),
-            (balancer, "holdfast", CAP_NET_BIND_SERVICE, 524288),
+            (balancer, "holdfast-lb", CAP_NET_BIND_SERVICE, 524288),
             (self.web_pid(), "holdfast-agent", 0, 65536),
         ]:
             with self.subTest(self.cgroup(pid)):
@@ -219,7 +219,7 @@ class PackageTest(unittest.TestCase):
         self.guest.shell(f"systemctl stop {BALANCER}; systemctl start holdfast-lb")
         self.assertIn(AGENT_CGROUP, self.cgroup(self.web_pid("shop.test")))
         status = self.fields(f"/proc/{self.show('holdfast-lb', 'MainPID')}/status")
-        self.assertEqual(status["Uid"], self.guest.shell("id -u holdfast"))
+        self.assertEqual(status["Uid"], self.guest.shell("id -u holdfast-lb"))
 
     def test_killed_units_are_restarted(self) -> None:
         instance = self.web_pid()
