@@ -7,6 +7,7 @@
 #   holdfast context set compose --use --cacert holdfast-admin/ca.crt \
 #       --cert holdfast-admin/admin.crt --key holdfast-admin/admin.key
 #
+# The web console is at https://127.0.0.1:2381/console.
 # The controllers' certificates are valid for their service names, for localhost and for 127.0.0.1. To add a name or an
 # address, set HOLDFAST_TLS_HOST before the first start. The profile `demo` works as without this file.
 x-secured: &secured
@@ -19,7 +20,7 @@ x-controller: &controller
 
 x-controller-environment: &controller-environment
   HOLDFAST_TLS_CA: /tls/ca.crt
-  HOLDFAST_AUTH_REQUIRED: "true"
+  HOLDFAST_INSECURE: "false"
   HOLDFAST_AUTH_KEYRING: /tls/keyring
   HOLDFAST_SNAPSHOTS_ENCRYPT: "true"
 

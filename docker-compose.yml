@@ -7,7 +7,11 @@
 # `docker compose --profile demo up -d` adds two agents, a load balancer and the service in docker/hello.toml:
 #   curl 127.0.0.1:8080
 #
-# docker-compose.secure.yml adds TLS and authorization.
+# docker-compose.secure.yml adds TLS and authorization, which another HOLDFAST_BIND than 127.0.0.1 needs.
+x-published: &published
+  HOLDFAST_PUBLISHED_ON: ${HOLDFAST_BIND:-127.0.0.1}
+  HOLDFAST_INSECURE: ${HOLDFAST_INSECURE:-}
+
 x-node: &node
   image: ${HOLDFAST_IMAGE:-holdfast:latest}
   # Run an init process as PID 1, so that signals and aborts terminate the controller normally.
@@ -34,6 +38,7 @@ services:
     <<: *node
     hostname: node-1
     environment:
+      <<: *published
       HOLDFAST_NODE_NAME: node-1
       HOLDFAST_JOIN: node-2:2380,node-3:2380
       HOLDFAST_BOOTSTRAP: node-2:2381,node-3:2381
@@ -44,6 +49,7 @@ services:
     <<: *node
     hostname: node-2
     environment:
+      <<: *published
       HOLDFAST_NODE_NAME: node-2
       HOLDFAST_JOIN: node-1:2380,node-3:2380
     ports: ["${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_PORT_2:-2389}:2379", "${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_HTTP_PORT_2:-2391}:2381"]
@@ -53,6 +59,7 @@ services:
     <<: *node
     hostname: node-3
     environment:
+      <<: *published
       HOLDFAST_NODE_NAME: node-3
       HOLDFAST_JOIN: node-1:2380,node-2:2380
     ports: ["${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_PORT_3:-2399}:2379", "${HOLDFAST_BIND:-127.0.0.1}:${HOLDFAST_HTTP_PORT_3:-2401}:2381"]

@@ -10,7 +10,7 @@ set -euo pipefail
 
 IFS=, read -r -a others <<<"${1?usage: bootstrap.sh HOST:HTTP-PORT,... [OPTION...]}"
 shift
-[ ! -e "$HOLDFAST_DATA_DIR/identity" ] || exit 0
+! compgen -G "$HOLDFAST_DATA_DIR/identity*" >/dev/null || exit 0
 
 # Prints the response of /readyz, or nothing. Uses only bash, because the image has no HTTP client.
 readiness() (

@@ -10,6 +10,9 @@
 #                         if none of them has one, and otherwise joins, as it must after the loss of its volume
 #   HOLDFAST_NODE_ZONE    the node's zone, across which replicas are spread
 #   HOLDFAST_PARTITIONS   a fixed number of partitions for a new cluster (default: 3, then automatic)
+#   HOLDFAST_TLS_CA, HOLDFAST_TLS_CERT, HOLDFAST_TLS_KEY
+#                         the certificates, without which the controller needs HOLDFAST_INSECURE=true
+#   HOLDFAST_PUBLISHED_ON the address on which Compose publishes the ports. 127.0.0.1 needs neither
 #   HOLDFAST_SECTION_KEY  any other setting: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS
 set -euo pipefail
 
@@ -33,12 +36,16 @@ else
     export HOLDFAST_ADVERTISE_PEER=${HOLDFAST_ADVERTISE_PEER:-$name:2380}
     export HOLDFAST_ADVERTISE_HTTP=${HOLDFAST_ADVERTISE_HTTP:-$name:2381}
     export HOLDFAST_LOG_FORMAT=${HOLDFAST_LOG_FORMAT:-json}
+    if [ "${HOLDFAST_PUBLISHED_ON:-}" = 127.0.0.1 ] && [ -z "${HOLDFAST_TLS_CERT:-}" ]; then
+        export HOLDFAST_INSECURE=${HOLDFAST_INSECURE:-true}
+    fi
     if [ -z "${HOLDFAST_JOIN:-}" ]; then
         unset HOLDFAST_JOIN
-        [ -e "$HOLDFAST_DATA_DIR/identity" ] || holdfast init
+        compgen -G "$HOLDFAST_DATA_DIR/identity*" >/dev/null || holdfast init
     elif [ -n "${HOLDFAST_BOOTSTRAP:-}" ]; then
         bootstrap.sh "$HOLDFAST_BOOTSTRAP"
     fi
 fi
-unset HOLDFAST_BOOTSTRAP HOLDFAST_PARTITIONS
+[ -n "${HOLDFAST_INSECURE:-}" ] || unset HOLDFAST_INSECURE
+unset HOLDFAST_BOOTSTRAP HOLDFAST_PARTITIONS HOLDFAST_PUBLISHED_ON
 exec holdfast serve "${arguments[@]}" "$@"

@@ -8,8 +8,8 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # The controllers' HTTP ports, `listen.http`. With `tls.http`, add `scheme: https` and a `tls_config`.
-  # After `holdfast setup`, that needs a client certificate too.
+  # The controllers' HTTP ports, `listen.http`. On other hosts than its own, both jobs need `scheme: https` and a
+  # `tls_config` with a client certificate; see docs/operating/monitoring.md.
   - job_name: holdfast
     static_configs:
       - targets: ["10.0.0.1:2381", "10.0.0.2:2381", "10.0.0.3:2381"]

@@ -4,7 +4,8 @@
     examples/capacity/autoscale_hosts.py --data-dir /tmp/pool --cpu 2 --memory-mib 4096 --max-hosts 4
 
 For a cloud, replace `LocalAgents` with calls to its API. Arguments after `--` are passed to every
-`holdfast` command, such as `--endpoints`. See docs/guides/capacity.md.
+`holdfast` command, such as `--endpoints`. As root, set HOLDFAST_AGENT_INSTANCE_USER.
+See docs/guides/capacity.md.
 """
 
 from __future__ import annotations

@@ -80,7 +80,8 @@ impl Security {
             ("HOLDFAST_TLS_CA", path("ca.crt")),
             ("HOLDFAST_TLS_CERT", path(&format!("{name}.crt"))),
             ("HOLDFAST_TLS_KEY", path(&format!("{name}.key"))),
-            ("HOLDFAST_AUTH_REQUIRED", "true".to_owned()),
+            ("HOLDFAST_INSECURE", "false".to_owned()),
+            ("HOLDFAST_TLS_PRIVATE_METRICS", "false".to_owned()),
             ("HOLDFAST_AUTH_KEYRING", KEYRING.to_owned()),
             ("HOLDFAST_SNAPSHOTS_ENCRYPT", "true".to_owned()),
         ])

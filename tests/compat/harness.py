@@ -188,6 +188,17 @@ class Process:
         self.program = program or self.program
         self.child = self.sandbox.execute(self)
 
+    @property
+    def command(self) -> list[object]:
+        """Allows what only a test needs. It uses variables, because the previous release ignores those."""
+        words = [str(argument) for argument in self.arguments]
+        variables = []
+        if "--listen-peer" in words and not words[words.index("--listen-peer") + 1].startswith("127."):
+            variables.append("HOLDFAST_INSECURE=true")
+        if words[:1] == ["--endpoints"] and words[2:3] == ["agent"]:
+            variables.append("HOLDFAST_AGENT_INSTANCE_USER=root")
+        return [*(["env", *variables] if variables else []), self.program, *self.arguments]
+
     def stop(self, how: signal.Signals = signal.SIGTERM) -> int:
         self.child.send_signal(how)
         return self.child.wait(DEADLINE)
@@ -238,7 +249,7 @@ class Sandbox:
         shutil.rmtree(self.dir)
 
     def execute(self, process: Process) -> subprocess.Popen[bytes]:
-        return spawn(process.log, process.program, *process.arguments, cwd=self.dir, env=self.environment)
+        return spawn(process.log, *process.command, cwd=self.dir, env=self.environment)
 
     def listen_address(self, controller: str) -> str:
         return free_address()

@@ -59,12 +59,6 @@ pub fn may_see(space: &KeySpace) -> bool {
     current().is_ok_and(|call| call.has(own) || call.has(all))
 }
 
-/// The host in `host:port`.
-pub(crate) fn host_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_matches(['[', ']'])
-}
-
 /// What the gate knows about a call before it decides.
 #[derive(Clone)]
 pub(crate) struct Arrival {
@@ -146,7 +140,7 @@ impl Call {
 
     /// The caller's IP address.
     pub fn source(&self) -> &str {
-        host_of(&self.arrival.client.address)
+        node::exposure::host_of(&self.arrival.client.address)
     }
 
     /// The caller as the guard sees it. One whose credential is not accepted is anonymous.

@@ -73,7 +73,7 @@ fn token_id(token: &str) -> String {
 /// The host from which a request comes.
 fn source_of<T>(request: &Request<T>) -> &str {
     let client = request.extensions().get::<ClientInfo>();
-    crate::call::host_of(client.map_or("", |client| &client.address))
+    node::exposure::host_of(client.map_or("", |client| &client.address))
 }
 
 fn check_name_not_revoked(policy: &Policy, name: &str) -> Result<(), Status> {

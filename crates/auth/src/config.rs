@@ -12,7 +12,7 @@ const MIN_STALENESS_MS: u64 = 3000;
 #[serde(default, deny_unknown_fields)]
 pub struct AuthConfig {
     /// Enforces authorization on this node from its first request, whether or not `holdfast auth enable` has been
-    /// run. Default: false.
+    /// run. A client port that requires TLS implies it, unless `listen.insecure` is set. Default: false.
     pub required: bool,
     /// Time after its last contact with the meta partition's leader at which a node stops trusting its copy of the
     /// policy, in milliseconds. It then rejects the requests that need authorization, and ends their streams. Must

@@ -5,17 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use node::Hooks;
+use node::exposure::is_loopback;
 use proto::peer::NodeReport;
 use types::NodeId;
 
 use crate::store::Store;
 
 pub(crate) struct PeerPortCheck(pub(crate) Weak<Store>);
-
-fn is_loopback(address: &str) -> bool {
-    let host = crate::call::host_of(address);
-    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-}
 
 impl Hooks for PeerPortCheck {
     fn report(&self, report: &mut NodeReport) {

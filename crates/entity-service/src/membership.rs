@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use entity_machine::{Disconnect, EntityChange, EntityQueryResult, Heartbeat};
 use node::ServerError;
+use node::exposure::is_loopback;
 use node::rpc::RpcStream;
 use planner::entities::plan_shards;
 use proto::v1;
@@ -143,10 +144,14 @@ impl Attachment {
         renewed?;
         let observed = self.assign().await?;
         let grants = self.call.grants().map_err(|denial| denial.status())?;
+        // Without a key, a member serves anyone who reaches it.
+        let url = self.first.member.as_ref().map_or("", |member| &member.address);
+        let is_local = url.rsplit("://").next().is_some_and(is_loopback);
+        let is_exposed = !is_local && !self.application.core.tls().is_insecure();
         Ok(v1::MemberStatus {
             journals: true,
             signals: true,
-            ticket_key: if grants.enforced {
+            ticket_key: if grants.enforced || is_exposed {
                 observed.application.ticket_key.to_vec()
             } else {
                 Vec::new()

@@ -39,6 +39,9 @@ pub struct Overrides {
     /// Listen address for metrics, health checks and the console [default: 127.0.0.1:2381]
     #[arg(long, env = "HOLDFAST_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
+    /// Serve other hosts without TLS or authorization, so that anyone who reaches a port can run commands on every host
+    #[arg(long, env = "HOLDFAST_INSECURE")]
+    pub insecure: bool,
     /// Address advertised to clients [default: the listen address]
     #[arg(long, env = "HOLDFAST_ADVERTISE_CLIENT", value_name = "HOST:PORT")]
     pub advertise_client: Option<String>,
@@ -120,6 +123,18 @@ pub fn layered(
         lines.concat()
     ))
     .with_hint("`holdfast config default` prints every key with its default"))
+}
+
+/// Fails if a controller with this configuration would let strangers control the cluster.
+pub fn check_closed(config: &Config) -> Result {
+    let open = config.kernel().open_ports();
+    if open.is_empty() {
+        return Ok(());
+    }
+    let lines: Vec<String> = open.iter().map(ToString::to_string).collect();
+    Err(Failure::usage(lines.join("; ")).with_hint(
+        "set tls.ca, tls.cert and tls.key, which turns authorization on, as `holdfast setup` does; or pass --insecure",
+    ))
 }
 
 /// Removes and reports each key that does not parse, so that one error does not hide others.
@@ -221,6 +236,9 @@ impl Overrides {
                     .map_err(|_| Failure::usage(format!("{key}: {number} is too large")))?;
                 set(table, key, Value::Integer(number));
             }
+        }
+        if self.insecure {
+            set(table, "listen.insecure", Value::Boolean(true));
         }
         if !self.join.is_empty() {
             let join = self.join.iter().cloned().map(Value::String).collect();

@@ -31,6 +31,7 @@ pub use self::dispatch::LocalGrpc;
 pub(crate) use self::dispatch::{call_routes, dispatch};
 use self::executor::Executor;
 use crate::connections::SILENCE_TIMEOUT;
+use crate::exposure::Access;
 use crate::tls::{Accepted, Acceptor, STALE_GRACE_PERIOD};
 
 /// The start of the HTTP/2 client preface. No HTTP/1.1 request starts like this.
@@ -59,10 +60,6 @@ const ACCEPT_GRACE_PERIOD: Duration = Duration::from_millis(10);
 
 /// Time between GOAWAY and the end of a connection's streams, so that clients open the next ones on another connection.
 const GOAWAY_DELAY: Duration = Duration::from_millis(250);
-/// The methods with which a client obtains a certificate.
-const ENROLMENT_PATH: &str = "/holdfast.v1.Certificates/";
-/// What `tls.private_metrics` reserves for clients with a certificate.
-const INTERNAL_PATHS: [&str; 2] = ["/metrics", "/grpc.reflection."];
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests. Dropping the future
 /// closes the remaining connections.
@@ -98,9 +95,8 @@ pub(crate) async fn serve<S>(
         let draining = draining.clone();
         executor.execute(async move {
             if let Some(accepted) = acceptor.accept(connection).await {
-                let hides_internals = acceptor.node.config().private_metrics == Some(true)
-                    && accepted.client.certificate.is_none();
-                serve_connection(accepted, hides_internals, service, http, draining).await;
+                let access = acceptor.access(&accepted);
+                serve_connection(accepted, access, service, http, draining).await;
             }
         });
     };
@@ -129,7 +125,7 @@ pub(crate) async fn serve<S>(
 
 async fn serve_connection<S>(
     accepted: Accepted,
-    hides_internals: bool,
+    access: Access,
     service: S,
     http: http2::Builder<Executor>,
     draining: CancellationToken,
@@ -141,14 +137,12 @@ async fn serve_connection<S>(
         mut connection,
         client,
         is_http2,
-        is_enrolling,
+        ..
     } = accepted;
     let closing = client.closing.clone();
     let handler = service_fn(move |mut request: Request<_>| {
-        let path = request.uri().path();
-        let is_hidden = hides_internals && INTERNAL_PATHS.iter().any(|prefix| path.starts_with(prefix));
-        if is_hidden || (is_enrolling && !path.starts_with(ENROLMENT_PATH)) {
-            return Either::Left(std::future::ready(Ok(certificate_required())));
+        if let Some(text) = access.refusal(request.uri().path()) {
+            return Either::Left(std::future::ready(Ok(unauthorized(text))));
         }
         request.extensions_mut().insert(client.clone());
         // The services are always ready, so `poll_ready` is skipped.
@@ -194,10 +188,8 @@ async fn serve_connection<S>(
 }
 
 /// gRPC clients report HTTP status 401 as `UNAUTHENTICATED`.
-fn certificate_required() -> Response<Body> {
-    let mut response = Response::new(Body::new(http_body_util::Full::from(
-        "this port requires a client certificate\n",
-    )));
+fn unauthorized(text: &'static str) -> Response<Body> {
+    let mut response = Response::new(Body::new(http_body_util::Full::from(text)));
     *response.status_mut() = hyper::StatusCode::UNAUTHORIZED;
     response
 }

@@ -79,6 +79,9 @@ pub struct Listen {
     pub peer: String,
     /// Address of the HTTP port, which serves metrics, health and the console. Default: `127.0.0.1:2381`.
     pub http: String,
+    /// Lets ports beyond loopback serve callers without TLS or authorization, who can then run commands on every host.
+    /// TLS on the client port then does not turn authorization on. Default: false.
+    pub insecure: bool,
 }
 
 impl Default for Listen {
@@ -87,6 +90,7 @@ impl Default for Listen {
             client: "127.0.0.1:2379".into(),
             peer: "127.0.0.1:2380".into(),
             http: "127.0.0.1:2381".into(),
+            insecure: false,
         }
     }
 }

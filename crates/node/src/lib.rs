@@ -18,6 +18,7 @@ mod core;
 pub mod disk_guard;
 mod error;
 mod exporter;
+pub mod exposure;
 pub mod fd_limit;
 mod fork_guard;
 pub mod gateway;

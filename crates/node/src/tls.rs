@@ -30,6 +30,7 @@ pub use self::accept::ClientInfo;
 pub(crate) use self::accept::{Accepted, Acceptor};
 use self::dial::TlsNet;
 use crate::config::{Config, InvalidSetting, TlsConfig, TlsMode};
+use crate::exposure::{Exposure, host_of, is_loopback};
 
 /// Time that a stale connection has to finish its requests.
 pub(crate) const STALE_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -64,6 +65,7 @@ impl Port {
 /// A node's certificates and TLS modes.
 pub struct NodeTls {
     config: TlsConfig,
+    exposure: Exposure,
     /// `None` if no port uses TLS.
     pub(crate) files: Option<Tls>,
     /// The environment, with the plaintext network.
@@ -89,8 +91,14 @@ impl NodeTls {
                 }
             });
         }
+        let mut settings = config.tls.clone();
+        // Other hosts need TLS for everything on that port but the health checks.
+        if config.implies_authorization() && !is_loopback(&config.listen.http) {
+            settings.http.get_or_insert(TlsMode::Prefer);
+        }
         let tls = NodeTls {
-            config: config.tls.clone(),
+            config: settings,
+            exposure: Exposure::new(config),
             files,
             env: env.clone(),
             generation,
@@ -111,7 +119,7 @@ impl NodeTls {
     fn check_port(&self, port: Port, address: &str, advertised: &str) {
         let mode = self.mode(port);
         let name = port.name();
-        if mode < TlsMode::Require && !is_loopback(host_of(address)) {
+        if mode < TlsMode::Require && !is_loopback(address) {
             tracing::warn!(
                 address,
                 "the {name} port accepts plaintext from other hosts; configure [tls] as docs/operating/security.md describes"
@@ -145,6 +153,11 @@ impl NodeTls {
     /// The `[tls]` section.
     pub fn config(&self) -> &TlsConfig {
         &self.config
+    }
+
+    /// Whether `listen.insecure` is set.
+    pub fn is_insecure(&self) -> bool {
+        self.exposure.is_insecure
     }
 
     /// Sets the certificates with which no peer may connect, and closes the connections that have one.
@@ -331,15 +344,6 @@ pub fn expiry_problem(certificate: &Certificate, wall_ms: u64) -> Option<String>
     ))
 }
 
-fn host_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_matches(['[', ']'])
-}
-
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -363,20 +367,5 @@ mod tests {
         assert_eq!(problem(24, 7), "");
         assert!(problem(24, 5).contains("expires within 5 h"));
         assert!(problem(24, 0).contains("has expired"));
-    }
-
-    #[test]
-    fn only_loopback_addresses_are_local() {
-        let is_local = |address| is_loopback(host_of(address));
-        assert!(
-            ["127.0.0.2:1", "[::1]:1", "localhost:1"]
-                .into_iter()
-                .all(is_local)
-        );
-        assert!(
-            !["0.0.0.0:1", "[::]:1", "10.0.0.1:1", "127.example:1"]
-                .into_iter()
-                .any(is_local)
-        );
     }
 }

@@ -20,7 +20,11 @@ fn register(
     repository: Option<backup::Store>,
 ) -> Option<Arc<Snapshotter>> {
     logsink::register_metrics(registry.metrics());
-    let authorizer = auth::register(registry, &config.auth, &config.snapshots.repository);
+    let auth = config::AuthConfig {
+        required: config.auth.required || registry.config.implies_authorization(),
+        ..config.auth.clone()
+    };
+    let authorizer = auth::register(registry, &auth, &config.snapshots.repository);
     let hub = watch::register(registry);
     etcd::register(registry, &hub);
     cluster::register(registry, &config.balancer, auth::may_see);

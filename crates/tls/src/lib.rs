@@ -41,6 +41,8 @@ use self::verifier::ClientVerifier;
 
 /// The ALPN name of HTTP/2.
 pub const HTTP2: &[u8] = b"h2";
+/// The first byte of a TLS handshake. No HTTP request starts with it.
+pub const HANDSHAKE_RECORD: u8 = 22;
 /// Maximum wait for the first bytes of an HTTP/2 server, which show that it accepted the client's certificate.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 

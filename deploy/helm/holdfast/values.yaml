@@ -9,6 +9,8 @@ image:
 imagePullSecrets: []
 clusterDomain: cluster.local
 logLevel: info
+# Serve /metrics in plaintext to anyone who reaches a Pod, and not only to holders of a client certificate.
+publicMetrics: false
 
 # The controllers' client addresses, for the other parts. Default: the controllers of this release.
 endpoints: []

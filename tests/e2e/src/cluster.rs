@@ -55,7 +55,7 @@ pub struct Cluster {
     /// The credentials with which the harness calls the controllers.
     pub(crate) identity: Identity,
     /// Environment variables for controllers that are allocated from now on.
-    env_vars: Vec<(&'static str, String)>,
+    pub env_vars: Vec<(&'static str, String)>,
     /// The binary to run instead of the current build. Set only during bootstrap.
     old_binary: Option<PathBuf>,
     base_port: u16,

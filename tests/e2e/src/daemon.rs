@@ -140,6 +140,8 @@ impl Daemon {
         let mut command = Command::new(program);
         command
             .args(&self.arguments)
+            // Only root can enter a test's directory.
+            .env("HOLDFAST_AGENT_INSTANCE_USER", "root")
             .env("PATH", format!("{}:{path}", bin_dir.display()));
         self.child = Some(Process::start_logged(&mut command, &self.log)?);
         Ok(())

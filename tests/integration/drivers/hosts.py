@@ -136,7 +136,7 @@ class Network(PatientSandbox):
 
     def execute(self, process: Process) -> subprocess.Popen[bytes]:
         host = self.host_of(process.name)
-        command = [*(host.inside() if host else []), process.program, *process.arguments]
+        command = [*(host.inside() if host else []), *process.command]
         return spawn(process.log, *command, cwd=self.dir, env=self.environment)
 
     def listen_address(self, controller: str) -> str:

@@ -68,7 +68,7 @@ class HostedSandbox(Sandbox):
 
     def execute(self, process: Process) -> subprocess.Popen[bytes]:
         if host := self.placement.get(process.name):
-            return host.execute(process.log, process.program, *process.arguments)
+            return host.execute(process.log, *process.command)
         return super().execute(process)
 
     def listen_address(self, controller: str) -> str:

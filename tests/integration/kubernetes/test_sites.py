@@ -294,8 +294,15 @@ class SitesTest(unittest.TestCase):
         with self.assertRaises(OSError):
             request(f"https://{address}:8443/validate", {}, tls=tls)
 
+        with self.assertRaisesRegex(OSError, "401"):
+            request(f"http://{address}:2381/metrics")
+        # The webhook presents its agent's certificate there, which is not a server's.
+        scraper = ssl.create_default_context()
+        scraper.check_hostname, scraper.verify_mode = False, ssl.CERT_NONE
+        scraper.load_cert_chain(self.sandbox.dir / "tls/admin.crt", self.sandbox.dir / "tls/admin.key")
+
         def is_counted() -> bool:
-            with request(f"http://{address}:2381/metrics") as response:
+            with request(f"https://{address}:2381/metrics", tls=scraper) as response:
                 return b"holdfast_webhook_rejected_connections_total 1" in response.read()
 
         until("the rejection is counted", is_counted)

@@ -92,6 +92,7 @@ impl Controller {
     ) -> Arc<Controller> {
         let name = format!("node-{id}");
         let mut config = Config::default();
+        config.listen.insecure = true;
         config.node.data_dir = "memory".into();
         config.node.zone = plan.layout.zone(id as usize - 1).to_owned();
         listen_on(&mut config, &name);

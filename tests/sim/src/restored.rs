@@ -55,6 +55,7 @@ impl ClusterRestorer for SimRestorer {
         let restored = restore(&source, &host, &Arc::default()).await;
         restored.map_err(|error| holdfast_client::chain(&error))?;
         let mut config = Config::default();
+        config.listen.insecure = true;
         config.node.data_dir = "memory".into();
         listen_on(&mut config, CLIENTS);
         let endpoint = config.listen.client.clone();

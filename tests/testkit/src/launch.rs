@@ -59,6 +59,10 @@ impl Serve {
         };
         command.args(["serve", "--data-dir"]).arg(&self.data_dir);
         command.args(["--listen-client", &self.client]);
+        // A cluster in a test's own network need not have TLS. The previous release ignores the variable.
+        if !self.client.starts_with("127.") {
+            command.env("HOLDFAST_INSECURE", "true");
+        }
         if let Some(peer) = &self.peer {
             command.args(["--listen-peer", peer]);
         }

@@ -1,9 +1,10 @@
 //! `holdfast agent`: runs instances on this host until a signal stops it. Instances outlive the agent.
 
 mod cluster;
+mod users;
 
 use super::daemon::{Logs, host_name, until_signal};
-use super::monitoring::serve_during;
+use super::monitoring::{Exposure, MonitoringPort, serve_during};
 use crate::args::{Global, bytes, label};
 use crate::failure::{Failure, Result};
 use crate::renewal::{Following, Renewal};
@@ -13,6 +14,7 @@ use spec::units::cpus;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::SignalKind;
+use users::UserArgs;
 
 /// The label by which the controllers recognize a preemptible host.
 const PREEMPTIBLE_LABEL: &str = "holdfast.io/preemptible";
@@ -80,18 +82,16 @@ pub struct Args {
     /// A file or directory within which containers may mount what their services ask for; may be repeated
     #[arg(long = "allow-mount", requires = "docker", value_name = "PATH")]
     pub allowed_mounts: Vec<PathBuf>,
-    /// Run services that name no `user` as this one, and refuse root and other privileged users [default: the agent's user]
-    #[arg(long, value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub instance_user: Option<String>,
-    /// A privileged user that services may name nevertheless; root, like --docker, allows all; may be repeated
-    #[arg(long = "allow-user", requires = "instance_user", value_name = "USER")]
-    pub allowed_users: Vec<String>,
+    #[command(flatten)]
+    users: UserArgs,
     /// Refuse `holdfast instance exec` on this host
     #[arg(long, env = "HOLDFAST_AGENT_NO_EXEC")]
     pub no_exec: bool,
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "HOLDFAST_AGENT_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
+    #[command(flatten)]
+    exposure: Exposure,
     /// Do not create a cgroup for each instance, even if the host allows it
     #[arg(long)]
     pub no_cgroups: bool,
@@ -175,16 +175,11 @@ pub async fn run(args: Args, global: Global) -> Result {
         return ended.map_err(|error| Failure::failed(format!("the watchdog has failed: {error}")));
     }
     let connection = global.daemon_connection()?;
+    let port = MonitoringPort::new(args.listen_http.clone(), &args.exposure, &connection)?;
     Renewal::spawn_for(&connection, args.following.controllers_file.clone());
-    if let Some(default) = args.instance_user {
-        let mut allowed = args.allowed_users;
-        // A container can have root's access to the host anyway, and its files belong to any user.
-        allowed.extend(args.docker.as_ref().map(|_| "root".to_owned()));
-        let restriction = agent::UserRestriction { default, allowed };
-        restriction
-            .enforce()
-            .map_err(|error| Failure::usage(format!("--instance-user: {error}")))?;
-    }
+    let runs_processes = !args.cluster.kubernetes;
+    args.users
+        .enforce(&connection, runs_processes, args.docker.is_some())?;
     let preemptible = args
         .preemptible
         .then(|| (PREEMPTIBLE_LABEL.to_owned(), "true".to_owned()));
@@ -249,14 +244,7 @@ pub async fn run(args: Args, global: Global) -> Result {
         let standby = cluster.as_ref().and_then(cluster::Cluster::not_ready_reasons);
         standby.unwrap_or_else(|| monitor.not_ready_reasons())
     };
-    let work = |stop| {
-        serve_during(
-            args.listen_http.as_deref(),
-            || monitor.metrics(),
-            not_ready_reasons,
-            run(stop),
-        )
-    };
+    let work = |stop| serve_during(&port, || monitor.metrics(), not_ready_reasons, run(stop));
     until_signal(args.logs, work).await??
 }
 

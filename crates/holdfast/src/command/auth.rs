@@ -63,7 +63,7 @@ Examples:
 
 It fails unless the caller could turn it off again. Give agents, load balancers and clients their credentials first.")]
     Enable,
-    /// Stop enforcing authorization, except on controllers that set auth.required
+    /// Stop enforcing authorization, except on controllers that require TLS or set auth.required
     #[command(after_help = "\
 Examples:
   holdfast auth disable
@@ -242,7 +242,7 @@ fn caller_table(output: &Output, caller: &v1::WhoAmIResponse) -> String {
 fn enforcement(enabled: bool, enforced: bool) -> &'static str {
     match (enabled, enforced) {
         (true, _) => "enforced on all controllers",
-        (false, true) => "enforced on this controller, which sets auth.required",
+        (false, true) => "enforced on this controller, which requires TLS or sets auth.required",
         (false, false) => "not enforced on this controller",
     }
 }

@@ -7,6 +7,7 @@ use crate::output::Output;
 use backup::check_repository;
 use clap::Subcommand;
 use env::Env;
+use node::exposure::is_loopback;
 use serde::Serialize;
 use server::config::Config;
 use std::path::{Path, PathBuf};
@@ -63,6 +64,7 @@ pub fn run(args: Args, output: &Output) -> Result {
                 eprintln!("warning: {warning}");
             }
             let config = load(args.config.as_deref(), &args.overrides)?;
+            crate::config::check_closed(&config)?;
             let mut warnings = warnings(&config);
             let reason = on_one_thread(check_repository(
                 &config.kernel(),
@@ -136,10 +138,6 @@ fn repository_warning(config: &Config, joins_others: bool) -> Option<String> {
     })
 }
 
-fn is_loopback(address: &str) -> bool {
-    address.starts_with("127.") || address.starts_with("localhost")
-}
-
 fn existing(path: &Path) -> Option<&Path> {
     path.ancestors()
         .find(|ancestor| !ancestor.as_os_str().is_empty() && ancestor.exists())
@@ -188,15 +186,19 @@ const COMMENTS: &[(&str, &str)] = &[
     ),
     ("http", "/metrics, /livez, /readyz and /console."),
     (
+        "insecure",
+        "Serve other hosts without TLS or authorization. Anyone who reaches a port can then run commands on every host.",
+    ),
+    (
         "[advertise]",
         "Addresses that others connect to, as host:port. The keys client, peer and http default to [listen].",
     ),
     (
         "[tls]",
-        "Setting ca, cert and key to PEM files makes the client and peer ports require TLS. The keys client, peer\n\
-     and http select a mode for one port: off, allow, prefer, require or mutual. peer_names lists common names\n\
-     that count as controllers. With ca_key, certificates renew themselves for lifetime_ms. With\n\
-     private_metrics = true, /metrics and gRPC reflection need a client certificate.",
+        "Setting ca, cert and key to PEM files makes the client and peer ports require TLS, and turns authorization on.\n\
+     The keys client, peer and http select a mode for one port: off, allow, prefer, require or mutual. peer_names lists common names\n\
+     that count as controllers. With ca_key, certificates renew themselves for lifetime_ms. Other hosts need a\n\
+     client certificate for /metrics and gRPC reflection. With private_metrics = true everyone does, and with false nobody.",
     ),
     (
         "[cluster]",

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 #[command(after_help = "\
 Examples:
   holdfast init --data-dir /var/lib/holdfast
-  holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.1:2379 \\
+  holdfast serve --config FILE --data-dir /var/lib/holdfast --listen-client 10.0.0.1:2379 \\
       --listen-peer 10.0.0.1:2380 --listen-http 10.0.0.1:2381        # on the first host
-  holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.2:2379 \\
+  holdfast serve --config FILE --data-dir /var/lib/holdfast --listen-client 10.0.0.2:2379 \\
       --listen-peer 10.0.0.2:2380 --listen-http 10.0.0.2:2381 --join 10.0.0.1:2380
 
+FILE has the section [tls], which other hosts need. `holdfast setup` takes all these steps.
 Run it once per cluster. A host that was reinstalled uses --join, even if it was the first.")]
 pub struct Args {
     /// Data directory of the first controller

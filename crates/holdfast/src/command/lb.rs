@@ -1,7 +1,7 @@
 //! `holdfast lb`: runs the load balancer of one service, or of all, until a signal stops it.
 
 use super::daemon::{Logs, host_name, until_signal};
-use super::monitoring::serve_during;
+use super::monitoring::{Exposure, MonitoringPort, serve_during};
 use crate::args::Global;
 use crate::failure::{Failure, Result};
 use crate::renewal::{Following, Renewal};
@@ -79,6 +79,8 @@ pub struct Args {
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "HOLDFAST_LB_LISTEN_HTTP", value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
+    #[command(flatten)]
+    exposure: Exposure,
     /// Directory for the cached endpoints, which are used while the controllers are unreachable
     #[arg(
         long,
@@ -109,6 +111,7 @@ fn name_of(data_dir: &Path) -> Result<String> {
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
+    let port = MonitoringPort::new(args.listen_http.clone(), &args.exposure, &connection)?;
     Renewal::spawn_for(&connection, args.following.controllers_file.clone());
     let name = args.name.map_or_else(|| name_of(&args.data_dir), Ok)?;
     let (namespace, service) = args
@@ -149,7 +152,7 @@ pub async fn run(args: Args, global: Global) -> Result {
     let work = |stop| {
         node::fd_limit::raise_limit();
         serve_during(
-            args.listen_http.as_deref(),
+            &port,
             || monitor.metrics(),
             || monitor.not_ready_reasons(),
             run(stop),

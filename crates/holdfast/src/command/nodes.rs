@@ -264,7 +264,7 @@ async fn add(session: &Session) -> Result {
     let (config, security) = if session.uses_tls {
         (" --config FILE", TLS_ADVICE)
     } else {
-        ("", "")
+        (" --insecure", "")
     };
     let command = format!(
         "holdfast serve{config} --data-dir /var/lib/holdfast --listen-client HOST:2379 --listen-peer HOST:2380 \

@@ -9,9 +9,10 @@ use holdfast_client::v1;
 use kubernetes::webhook;
 
 use super::daemon::{Logs, Stop, until_signal};
-use super::monitoring::serve_during;
+use super::monitoring::{Exposure, MonitoringPort, serve_during};
 use super::webhook::{Serving, failure};
 use crate::args::Global;
+use crate::context::Context;
 use crate::failure::{Failure, Result};
 use crate::progress::service::{Convergence, Goal, convergence};
 
@@ -30,6 +31,8 @@ pub struct Args {
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, global = true, value_name = "HOST:PORT")]
     listen_http: Option<String>,
+    #[command(flatten)]
+    exposure: Exposure,
     #[command(flatten)]
     logs: Logs,
 }
@@ -88,16 +91,18 @@ pub async fn run(args: Args, global: Global) -> Result {
     let client = kubernetes::connect(args.kubeconfig.as_deref()).await;
     let client = client.map_err(|error| Failure::usage(error.to_string()))?;
     let env = Env::production();
-    let address = args.listen_http.as_deref();
+    let port =
+        |connection: &Context| MonitoringPort::new(args.listen_http.clone(), &args.exposure, connection);
     match args.duty {
         Duty::Installation { installation } => {
             let installation: Installation = serde_json::from_str(&installation)
                 .map_err(|error| Failure::usage(format!("invalid description of the release: {error}")))?;
+            let port = port(&Context::default())?;
             let maintainer = Maintainer::new(installation, env, client);
             let work = async |stop: Stop| {
                 let running = futures::future::select(Box::pin(maintainer.run()), stop);
                 serve_during(
-                    address,
+                    &port,
                     || "# EOF\n".to_owned(),
                     || maintainer.not_ready_reasons(),
                     running,
@@ -114,6 +119,7 @@ pub async fn run(args: Args, global: Global) -> Result {
             serving,
         } => {
             let connection = global.daemon_connection()?;
+            let port = port(&connection)?;
             let config = Config {
                 site,
                 instance_namespace,
@@ -136,7 +142,7 @@ pub async fn run(args: Args, global: Global) -> Result {
             };
             let work = |stop| {
                 serve_during(
-                    address,
+                    &port,
                     || monitor.metrics(),
                     || monitor.not_ready_reasons(),
                     running(stop),

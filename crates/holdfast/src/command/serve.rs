@@ -1,7 +1,7 @@
 //! `holdfast serve`: runs a controller until a signal stops it.
 
 use super::signals::Signals;
-use crate::config::{Overrides, load};
+use crate::config::{Overrides, check_closed, load};
 use crate::failure::{Failure, Result};
 use crate::renewal::Renewal;
 use crate::{logging, process};
@@ -22,9 +22,10 @@ use tokio::runtime::{Builder, Runtime};
 #[command(after_help = "\
 Examples:
   holdfast serve --config /etc/holdfast.toml
-  holdfast serve --data-dir /var/lib/holdfast --listen-client 10.0.0.2:2379 \\
+  holdfast serve --config /etc/holdfast.toml --listen-client 10.0.0.2:2379 \\
       --listen-peer 10.0.0.2:2380 --listen-http 10.0.0.2:2381 --join 10.0.0.1:2380
 
+A client or peer port beyond loopback needs the section [tls], which turns authorization on, or else --insecure.
 Every configuration key has an environment variable: raft.heartbeat_ms is HOLDFAST_RAFT_HEARTBEAT_MS.
 Empty and unknown HOLDFAST_* variables are ignored with a warning.
 The first controller of a cluster needs `holdfast init`; the others use --join. SIGTERM and Ctrl-C transfer leadership
@@ -49,6 +50,7 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 /// Runs the controller.
 pub fn run(args: &Args) -> Result {
     let config = load(args.config.as_deref(), &args.overrides)?;
+    check_closed(&config)?;
     logging::start(&config.log)?;
     logging::abort_on_panic();
     let pid = std::process::id();

@@ -1,7 +1,7 @@
 //! `holdfast webhook`: runs the Kubernetes admission webhook until a signal stops it.
 
 use super::daemon::{Logs, until_signal};
-use super::monitoring::serve_during;
+use super::monitoring::{Exposure, MonitoringPort, serve_during};
 use crate::args::Global;
 use crate::failure::{Failure, Result};
 use env::Env;
@@ -32,6 +32,8 @@ pub struct Args {
     /// Address for /metrics, /livez and /readyz [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_http: Option<String>,
+    #[command(flatten)]
+    exposure: Exposure,
     #[command(flatten)]
     logs: Logs,
 }
@@ -93,6 +95,7 @@ pub fn failure(error: webhook::Error) -> Failure {
 /// Runs the command.
 pub async fn run(args: Args, global: Global) -> Result {
     let connection = global.daemon_connection()?;
+    let port = MonitoringPort::new(args.listen_http.clone(), &args.exposure, &connection)?;
     crate::renewal::Renewal::spawn_for(&connection, None);
     let holdfast = connection.client(Options {
         timeout: webhook::GUARD_TIMEOUT,
@@ -107,7 +110,7 @@ pub async fn run(args: Args, global: Global) -> Result {
     let monitor = webhook::Monitor::default();
     let work = |stop| {
         serve_during(
-            args.listen_http.as_deref(),
+            &port,
             || monitor.metrics(),
             || monitor.not_ready_reasons(),
             webhook::run(config, Env::production(), reviewer, monitor.clone(), stop),

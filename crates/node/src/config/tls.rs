@@ -40,10 +40,12 @@ pub struct TlsConfig {
     /// between peers is always mutual. Default: `require` if `cert` is set, and otherwise `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<TlsMode>,
-    /// Mode of the HTTP port, as for `client`. Default: `off`.
+    /// Mode of the HTTP port, as for `client`. Default: `prefer` if it listens beyond loopback and the client port
+    /// requires TLS, and otherwise `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http: Option<TlsMode>,
-    /// Whether `/metrics` and gRPC reflection need a client certificate. Default: false.
+    /// Whether `/metrics` and gRPC reflection need a client certificate. Default: only from other hosts, and not with
+    /// `listen.insecure`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub private_metrics: Option<bool>,
     /// Common names that count as controllers, for a CA that cannot set the organization `holdfast:controllers`.

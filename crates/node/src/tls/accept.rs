@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use env::Connection;
 use futures::FutureExt;
-use holdfast_tls::{Certificate, ClientAuth, HTTP2, Tls};
+use holdfast_tls::{Certificate, ClientAuth, HANDSHAKE_RECORD, HTTP2, Tls};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
 
 use super::{NodeTls, Port, READ_BUFFER_BYTES};
 use crate::config::TlsMode;
 use crate::connections::Connections;
-
-/// The first byte of a TLS handshake. No HTTP request starts with it.
-const HANDSHAKE_RECORD: u8 = 22;
+use crate::exposure::{Access, Caller};
 
 /// Who is at the other end of a connection. Every request on the client port has it as an extension.
 #[derive(Debug, Clone, Default)]
@@ -35,8 +33,7 @@ pub(crate) struct Accepted {
     pub(crate) client: ClientInfo,
     /// Whether ALPN selected HTTP/2.
     pub(crate) is_http2: bool,
-    /// Whether the client lacks a required certificate, and may only obtain one.
-    pub(crate) is_enrolling: bool,
+    is_encrypted: bool,
 }
 
 impl Accepted {
@@ -48,7 +45,7 @@ impl Accepted {
             },
             connection,
             is_http2: false,
-            is_enrolling: false,
+            is_encrypted: false,
         }
     }
 }
@@ -76,6 +73,22 @@ impl Acceptor {
         accepted
             .inspect_err(|error| self.node.record_failure(self.port, &remote, error))
             .ok()
+    }
+
+    /// What a connection to the client port or the HTTP port may request.
+    pub(crate) fn access(&self, accepted: &Accepted) -> Access {
+        let caller = Caller {
+            address: &accepted.client.address,
+            is_encrypted: accepted.is_encrypted,
+            has_certificate: accepted.client.certificate.is_some(),
+        };
+        if self.node.mode(self.port) == TlsMode::Mutual && !caller.has_certificate {
+            return Access::Enrolment;
+        }
+        match self.port {
+            Port::Http => self.node.exposure.on_http_port(&caller),
+            _ => self.node.exposure.on_client_port(&caller),
+        }
     }
 
     async fn handshake(&self, files: &Tls, mode: TlsMode, connection: Connection) -> io::Result<Accepted> {
@@ -111,8 +124,8 @@ impl Acceptor {
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let mut accepted = Accepted::anonymous(Connection::new(stream, &remote));
         accepted.is_http2 = is_http2;
+        accepted.is_encrypted = true;
         let Some(certificate) = chain.first().and_then(|leaf| Certificate::parse(leaf)) else {
-            accepted.is_enrolling = mode == TlsMode::Mutual;
             return Ok(accepted);
         };
         let is_peer = self.port == Port::Peer;

@@ -100,6 +100,9 @@ spec:
   value: {{ join "," .Values.endpoints | default (include "holdfast.controllers" (list . 2379)) | quote }}
 - { name: HOLDFAST_CACERT, value: /etc/holdfast/tls/ca.crt }
 - { name: HOLDFAST_LOG_LEVEL, value: {{ quote .Values.logLevel }} }
+{{- if .Values.publicMetrics }}
+- { name: HOLDFAST_INSECURE, value: "true" }
+{{- end }}
 {{- end }}
 
 {{/* Those, and its certificate. */}}

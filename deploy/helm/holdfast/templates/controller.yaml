@@ -76,6 +76,9 @@ spec:
             - { name: HOLDFAST_TLS_CERT, value: /etc/holdfast/tls/tls.crt }
             - { name: HOLDFAST_TLS_KEY, value: /etc/holdfast/tls/tls.key }
             - { name: HOLDFAST_AUTH_REQUIRED, value: "true" }
+            {{- if .Values.publicMetrics }}
+            - { name: HOLDFAST_TLS_PRIVATE_METRICS, value: "false" }
+            {{- end }}
             - { name: HOLDFAST_LOG_LEVEL, value: {{ quote .Values.logLevel }} }
             {{- if $keyring }}
             - { name: HOLDFAST_AUTH_KEYRING, value: /etc/holdfast/keyring/keyring }

@@ -375,7 +375,7 @@ async fn history_and_audit_log_name_the_caller(cluster: &mut Cluster) -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_follows_the_policy() -> Result<()> {
-    let mut cluster = secure::start(3, &["auth.required=false"]).await?;
+    let mut cluster = secure::start(3, &["auth.required=false", "listen.insecure=true"]).await?;
     enabling_interrupts_no_authorized_client(&cluster).await?;
     revocations_end_access_on_every_node(&cluster).await?;
     expiry_ends_a_stream(&cluster).await?;
@@ -437,7 +437,7 @@ async fn stale_nodes_stop_serving(cluster: &Cluster) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_is_behind_serves_nobody_by_an_old_policy() -> Result<()> {
     let staleness = format!("auth.max_staleness_ms={}", MAX_STALENESS.as_millis());
-    let mut cluster = secure::start(3, &["auth.required=false", &staleness]).await?;
+    let mut cluster = secure::start(3, &["auth.required=false", "listen.insecure=true", &staleness]).await?;
     let anonymous = cluster.anonymous();
     // This node's disk has the cluster map, and a policy that allows everything.
     cluster.stop(2).await?;

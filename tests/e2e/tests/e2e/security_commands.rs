@@ -310,7 +310,7 @@ async fn agent(shell: &Shell) -> Result<()> {
     shell.holdfast("tls issue agent host-1 --dir dev/tls", 0, &[])?;
     let files = "--cacert dev/tls/ca.crt --cert dev/tls/host-1.crt --key dev/tls/host-1.key";
     let agent = shell.spawn(&format!(
-        "agent --name host-1 --no-cgroups --endpoints $ENDPOINT {files}"
+        "agent --name host-1 --no-cgroups --instance-user root --endpoints $ENDPOINT {files}"
     ))?;
     until("the agent has registered", TIMEOUT, || async {
         shell.holdfast("host list", 0, &["host-1"]).map(Some)

@@ -165,6 +165,7 @@ fn file_settings(dir: &Path, name: &str) -> Vec<String> {
 async fn restart_all(cluster: &mut Cluster, dir: &Path, mode: &str) -> Result<()> {
     let mut settings = file_settings(dir, "node");
     settings.extend([format!("tls.client={mode}"), format!("tls.peer={mode}")]);
+    settings.push("listen.insecure=true".to_owned());
     let observer = if mode == "allow" {
         Identity::default()
     } else {

@@ -19,7 +19,7 @@ const IMPORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct KubernetesArgs {
     /// Run instances as Pods of a Kubernetes cluster instead of on this machine
     #[arg(long, conflicts_with_all = ["docker", "drivers", "devices", "address", "no_cgroups"])]
-    kubernetes: bool,
+    pub(super) kubernetes: bool,
     /// Kubeconfig file, whose current context is used [default: the service account of the agent's Pod]
     #[arg(long, requires = "kubernetes", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,

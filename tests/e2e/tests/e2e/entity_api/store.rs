@@ -140,6 +140,18 @@ async fn bad_input_is_rejected_and_changes_nothing() -> Result<()> {
         status.ticket_key.is_empty(),
         "the key must stay secret until access control is on"
     );
+    // A member that other hosts can reach gets a key, without which it would serve them.
+    let exposed = apply(&cluster, "exposed", "")?;
+    let mut first = heartbeat(&exposed, 1);
+    first.member.get_or_insert_default().address = "http://192.0.2.1:1".into();
+    assert!(
+        !client
+            .attach_member(first, TIMEOUT)
+            .await?
+            .1
+            .ticket_key
+            .is_empty()
+    );
     check_commits(
         &client,
         &service,
