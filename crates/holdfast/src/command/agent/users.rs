@@ -29,7 +29,7 @@ fn is_personal(connection: &Context) -> bool {
 }
 
 impl UserArgs {
-    /// Applies the flags to this process. Fails if it would run other people's services as root without being told to.
+    /// Applies the flags to this process. Fails if it would run other people's services as root by default.
     pub(super) fn enforce(self, connection: &Context, runs_processes: bool, has_docker: bool) -> Result {
         let Some(default) = self.instance_user else {
             if runs_processes && rustix::process::geteuid().is_root() && !is_personal(connection) {
