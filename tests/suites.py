@@ -91,7 +91,7 @@ LONG_SUITES = {
         installs="test",
     ),
     "long": script(
-        "the Rust tests that need minutes: crash points, damaged files, regression seeds and the largest histories",
+        "the Rust tests that need minutes: crash points, damaged files, old seeds and large histories",
         "scripts/test-rust.sh long",
         installs="build test",
     ),
