@@ -135,6 +135,7 @@ PARTS = {
     "mariadb": Part("recipes.test_mariadb"),
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
     "recipe-upgrades": Part("recipes.test_released"),
+    "encryption": Part("encryption", reads="recipes/*/* examples/recipes/*"),
     "failover": Part("failover", reads="jepsen/run-failover tests/integration/failover/*"),
     # It builds the previous release, which `kubernetes` needs too.
     "upgrade": Part("upgrade", reads="tests/compat/upgrade.py tests/released-client/*"),

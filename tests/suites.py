@@ -195,6 +195,15 @@ LONG_SUITES = {
         installs="test recipes databases",
         uses_postgres=True,
     ),
+    "encryption": Suite(
+        "databases and entities on a cluster with TLS, under a packet capture",
+        "tests.integration.encryption",
+        installs="test sdk recipes databases chaos",
+        uses_client=True,
+        uses_postgres=True,
+        needs_root=True,
+        isolation=Isolation("encryption.cluster"),
+    ),
     "failover": Suite(
         "a few failovers of Redis, PostgreSQL and MariaDB under network faults",
         "tests.integration.failover",

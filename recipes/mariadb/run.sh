@@ -34,6 +34,9 @@ IS_CLIENT="host <> 'localhost' and user <> '$HOOK_USER'"
 SESSION="set sql_mode = '', max_statement_time = 0, lock_wait_timeout = 86400, autocommit = 1, sql_safe_updates = 0,
     sql_select_limit = 18446744073709551615, sql_big_selects = 1, sql_log_off = 1, slow_query_log = 0;
     set session transaction read write"
+[ -n "$PARAMETER_TLS_CERTIFICATE" ] || TLS_CERTIFICATE=${HOLDFAST_TLS_IDENTITY:-} TLS_KEY=${HOLDFAST_TLS_IDENTITY:-}
+# Set if the primary has a certificate from the cluster. Any other gets TLS if it offers that, so members can change one by one.
+PRIMARY_CA=${PRIMARY_TLS:+${HOLDFAST_TLS_CA:-}}
 
 fail() { echo "$*" >&2; exit 1; }
 
@@ -57,8 +60,8 @@ locally() (
 remotely() (
     program=$1
     shift
-    exec "$program" --no-defaults -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin ${TLS_CERTIFICATE:+--ssl} \
-        --disable-ssl-verify-server-cert "$@"
+    exec "$program" --no-defaults -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin --ssl --disable-ssl-verify-server-cert \
+        ${PRIMARY_CA:+"--ssl-ca=$PRIMARY_CA" --ssl-verify-server-cert} "$@"
 )
 
 # A primary of version 1 has no second port, and a firewall may block it.
@@ -98,9 +101,6 @@ check_password() {
 }
 
 validate() {
-    [ -z "${TLS_CERTIFICATE:-}" ] && has_tls='' || has_tls=true
-    [ "$has_tls" = "$PARAMETER_TLS_CERTIFICATE" ] ||
-        fail "members with and without TLS cannot replicate; restore a backup as a new service instead"
     [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
     write_settings candidate.cnf
 }
@@ -127,12 +127,15 @@ start() {
     # The prefix satisfies the plugins that check passwords.
     [ -s hook_password ] || (umask 077 && echo "Aa1-$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')" >hook_password)
     ! grep -q '^extra[-_]port=' started.cnf || PORT_REPLICATION=
+    # An interrupted copy has the accounts of its source, whose server may run as another user.
+    printf '%s\n' "set sql_log_bin = 0;" "$(local_account)" >local_account.sql
+    [ -e incomplete ] && init_file=$PWD/local_account.sql || init_file=
     exec mariadbd --defaults-file="$PWD/started.cnf" --user="$(id -un)" --basedir="$BASE" --datadir="$PWD/db" \
         --socket="$PWD/db.sock" --pid-file="$PWD/server.pid" --bind-address="$HOLDFAST_ADDRESS" --port="$PORT" \
         ${PORT_REPLICATION:+"--extra-port=$PORT_REPLICATION" --extra-max-connections=100} \
         --server-id="$SERVER_ID" --gtid-domain-id="$LOCAL_DOMAIN" --read-only --skip-slave-start --log-bin=bin \
         --relay-log=relay --log-slave-updates --gtid-strict-mode --rpl-semi-sync-slave-enabled \
-        --rpl-semi-sync-master-wait-point=AFTER_SYNC --rpl-semi-sync-master-timeout=4000000000 \
+        --rpl-semi-sync-master-wait-point=AFTER_SYNC --rpl-semi-sync-master-timeout=4000000000 ${init_file:+"--init-file=$init_file"} \
         ${HOLDFAST_DRILL:+--event-scheduler=OFF} ${TLS_CERTIFICATE:+--require-secure-transport "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
 }
 
@@ -189,11 +192,13 @@ server_state() {
     [ "$(cat settings.cnf)" = "$(cat started.cnf)" ] || echo restart=true
 }
 
+local_account() { echo "grant all on *.* to $(quoted "$(id -un)")@localhost identified via unix_socket with grant option;"; }
+
 # Each member has the declared accounts without the binary log, because a logged statement would wait for a replica. Only
 # the hooks may write while the server is read-only.
 account_statements() {
     printf '%s\n' "set sql_log_bin = 0;" \
-        "grant all on *.* to $(quoted "$(id -un)")@localhost identified via unix_socket with grant option;" \
+        "$(local_account)" \
         "grant all on *.* to '$HOOK_USER' identified by '$(cat hook_password)' with grant option;" \
         "grant all on *.* to admin identified by $(quoted "$SECRET_PASSWORD") with grant option;" \
         "revoke read_only admin on *.* from admin;"
@@ -353,9 +358,10 @@ alter_events() {
 # Succeeds if the primary can continue this member's log, and fails with status 3 if it never will.
 attach() {
     check_password
+    [ -z "$PRIMARY_CA" ] && verifies=0 || verifies=1
     printf '%s\n' "set global gtid_strict_mode = 1; change master to master_host = $(quoted "$PRIMARY_HOST"), master_port = $PRIMARY_PORT," \
-        "master_user = 'admin', master_password = $(quoted "$MYSQL_PWD"), ${TLS_CERTIFICATE:+master_ssl = 1,}" \
-        "master_ssl_verify_server_cert = 0, master_use_gtid = slave_pos, master_connect_retry = 1; start slave" | client || exit
+        "master_user = 'admin', master_password = $(quoted "$MYSQL_PWD"), master_ssl = 1, master_ssl_ca = $(quoted "$PRIMARY_CA")," \
+        "master_ssl_verify_server_cert = $verifies, master_use_gtid = slave_pos, master_connect_retry = 1; start slave" | client || exit
     # The name of the primary's log arrives only once it has accepted the position.
     until [ -n "$(replica_status Master_Log_File)" ] && [ "$(replica_status Slave_IO_Running)" = Yes ]; do
         [ "$(replica_status Last_IO_Errno)" != 1236 ] || return 3

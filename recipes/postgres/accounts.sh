@@ -45,9 +45,9 @@ connect_poolers() {
     grep -q . "$HOLDFAST_FILES/poolers" || return 0
     databases=$(sql "select replace(replace(datname, '\\', '\\\\'), '''', '\\''') from pg_database join pg_stat_database using (datname)
         where datallowconn and not datistemplate order by sessions desc limit $MAX_LOOKUP_DATABASES") || return 0
-    while read -r host port; do
+    while read -r host port tls; do
         [ -z "$host" ] || printf '%s\n' "$databases" | while IFS= read -r database; do
-            timeout 2 psql -Xwq -d "host=$host port=$port user=postgres dbname='$database'" -c select >/dev/null || break
+            timeout 2 psql -Xwq -d "host=$host port=$port${tls:+$VERIFY} user=postgres dbname='$database'" -c select >/dev/null || break
         done
     done <"$HOLDFAST_FILES/poolers"
 }

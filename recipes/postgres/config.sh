@@ -53,11 +53,32 @@ END
         [ -z "${TLS_CERTIFICATE:-}" ] || printf '%s\n' "ssl = on" "ssl_cert_file = '$TLS_CERTIFICATE'" \
             "ssl_key_file = '$TLS_KEY'" "ssl_ca_file = '${TLS_CA:-}'"
     } >"$1/postgresql.conf"
-    host=host${TLS_CERTIFICATE:+ssl}
-    # The method `md5` uses SCRAM, except for the roles of an adopted server that still have MD5 passwords.
-    printf '%s\n' "local all postgres trust" "local replication postgres trust" \
-        "$host all postgres all md5" "$host replication postgres all md5" \
-        "${PARAMETER_HBA:-$host all all all md5}" >"$1/pg_hba.conf"
+    access_rules >"$1/pg_hba.conf"
+}
+
+# Prints the addresses from which `postgres` may always log in. If a line of `hba` names it, they are only those of the group.
+superuser_addresses() {
+    if ! printf '%s\n' "$PARAMETER_HBA" | awk '{ print "," $3 "," }' | grep -Eq ',"?postgres"?,'; then
+        echo all
+        return
+    fi
+    echo samehost
+    { sed 's/^[^ ]* //; s/:[0-9]*$//' "$HOLDFAST_FILES/members"; cut -d ' ' -f 1 "$HOLDFAST_FILES/poolers"; } |
+        while read -r host; do
+            [ -z "$host" ] || getent ahosts "$host" | awk '{ print $1 ($1 ~ /:/ ? "/128" : "/32") }'
+        done | sort -u
+}
+
+# The method `md5` uses SCRAM, except for the roles of an adopted server that still have MD5 passwords.
+access_rules() {
+    kind=host${TLS_CERTIFICATE:+ssl}
+    printf '%s\n' "local all postgres trust" "local replication postgres trust"
+    for address in $(superuser_addresses); do
+        printf '%s\n' "$kind all postgres $address md5" "$kind replication postgres $address md5"
+    done
+    # A line of the type `host` would accept plaintext too.
+    [ -z "${HOLDFAST_TLS_IDENTITY:-}" ] || printf '%s\n' "hostnossl all all all reject" "hostnossl replication all all reject"
+    printf '%s\n' "${PARAMETER_HBA:-$kind all all all md5}"
 }
 
 check_parameters() {
@@ -121,7 +142,7 @@ port = $PORT
 unix_socket_directories = '$HOLDFAST_DATA'
 unix_socket_permissions = 0700
 cluster_name = 'i$HOLDFAST_INSTANCE'
-primary_conninfo = '${upstream:+$upstream user=postgres dbname=postgres}'
+primary_conninfo = '$(echo "${upstream:+$upstream user=postgres dbname=postgres}" | sed "s/'/''/g")'
 primary_slot_name = '$slot'
 synchronous_standby_names = '$synchronous'
 $([ -n "$upstream" ] || printf '%s\n' "max_standby_streaming_delay = 0" "max_standby_archive_delay = 0")
@@ -157,6 +178,8 @@ ask_empty_server() (
 
 validate() {
     check_parameters
+    [ -z "${HOLDFAST_TLS:-}" ] || ! printf '%s\n' "$PARAMETER_HBA" | grep '^ *hostnossl' | grep -qvw reject ||
+        fail "every connection has TLS, so a \`hostnossl\` line admits nobody; write \`host\`, or set \`tls = \"off\"\`"
     if [ -s pgdata/PG_VERSION ] && [ "$(cat pgdata/PG_VERSION)" != "$(major_version)" ]; then
         fail "the data is of PostgreSQL $(cat pgdata/PG_VERSION), but the programs are of $(major_version);" \
             "to upgrade, set \`data_version\`, and put {version} into \`bin\`"
@@ -195,7 +218,7 @@ certificate_sum() { cat /dev/null ${TLS_CERTIFICATE:+"$TLS_CERTIFICATE" "$TLS_KE
 
 # A reload only logs a certificate that it cannot use, and the next start would fail.
 check_certificate() {
-    [ -z "$TLS_CERTIFICATE" ] || [ "$(certificate_sum)" = "$(cat certificate_checked)" ] || ask_empty_server select >/dev/null
+    [ -z "$PARAMETER_TLS_CERTIFICATE" ] || [ "$(certificate_sum)" = "$(cat certificate_checked)" ] || ask_empty_server select >/dev/null
     certificate_sum >certificate_checked
 }
 

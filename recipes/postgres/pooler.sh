@@ -3,6 +3,7 @@
 #
 # It pauses whenever the controllers change the primary, so that its clients wait instead of failing. In its directory:
 #   primary  the last known address of the primary
+#   verified exists if that primary has a certificate from the cluster
 #   paused   exists during such a change, with the time at which the pause expires; empty once it has
 #   locked   the declared roles that may not log in, as the primary last listed them, each with a password that nobody knows
 set -eu
@@ -17,6 +18,7 @@ LOCK_CHECK_SECONDS=5
 SYSTEM_PATH=$SYSTEM_PATH:/usr/sbin
 use_version ""
 umask 077
+[ -n "$PARAMETER_TLS_CERTIFICATE" ] || TLS_CERTIFICATE=${HOLDFAST_TLS_IDENTITY:-} TLS_KEY=${HOLDFAST_TLS_IDENTITY:-}
 
 # The owner of the process needs no password on its socket.
 admin() { timeout 3 psql -XAtq -h "$HOLDFAST_DATA" -p "$PORT" -U pgbouncer -d pgbouncer -c "$1" >/dev/null; }
@@ -42,7 +44,7 @@ list_locked_roles() {
     [ -n "$PARAMETER_USERS" ] && [ -s primary ] || return 0
     [ -s unknown_password ] || od -An -N24 -tx1 /dev/urandom | tr -d ' \n' >unknown_password
     declared=$(printf '%s\n' "$PARAMETER_USERS" | cut -d ' ' -f 1 | tr '\n' ' ')
-    names=$(timeout 3 psql -XAtqw -d "$(cat primary) $SESSION" -c "select rolname from pg_roles
+    names=$(timeout 3 psql -XAtqw -d "$(cat primary)$([ ! -e verified ] || echo "$VERIFY") $SESSION" -c "select rolname from pg_roles
         where (not rolcanlogin or rolvaliduntil <= now()) and rolname = any (string_to_array('$declared', ' '))
         order by 1" 2>/dev/null) || return 0
     unknown=$(cat unknown_password)
@@ -67,8 +69,14 @@ watch_roles() {
 }
 
 write_config() {
-    read -r state host port <"$HOLDFAST_FILES/database" || state=changing host=
-    [ -z "$host" ] || echo "host=$host port=$port" >primary
+    read -r state host port tls <"$HOLDFAST_FILES/database" || state=changing host=
+    if [ -n "$host" ]; then
+        echo "host=$host port=$port" >primary
+        if [ -n "$tls" ]; then touch verified; else rm -f verified; fi
+    fi
+    server_tls="server_tls_sslmode = prefer"
+    [ ! -e verified ] || [ -z "$VERIFY" ] || server_tls="server_tls_sslmode = verify-ca
+server_tls_ca_file = $HOLDFAST_TLS_CA"
     write_users "$1"
     cat >"$1/pgbouncer.ini" <<END
 [databases]
@@ -93,7 +101,7 @@ log_stats = 0
 server_check_query = select 1
 server_connect_timeout = 3
 server_login_retry = 1
-server_tls_sslmode = prefer
+$server_tls
 $([ -z "${TLS_CERTIFICATE:-}" ] || printf '%s\n' "client_tls_sslmode = require" "client_tls_cert_file = $TLS_CERTIFICATE" \
         "client_tls_key_file = $TLS_KEY")
 $(printf '%s\n' "$PARAMETER_POOLER_SETTINGS" | sed 's/ / = /')

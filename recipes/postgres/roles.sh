@@ -72,7 +72,7 @@ probe_without_sql() {
         echo "role=none position=$(cat fenced_at) refusing=true data_version=$data_major"
     elif [ -n "$upstream" ] && position=$(streamed_position "$upstream") && [ -n "$position" ]; then
         if [ -e leading ]; then role=primary; else role=replica; fi
-        echo "role=$role upstream=$(echo "$upstream" | sed 's/host=//; s/ port=/:/') position=$position refusing=true"
+        echo "role=$role upstream=$(echo "$upstream" | sed 's/host=//; s/ port=/:/; s/ .*//') position=$position refusing=true"
     else
         fail "replaying WAL"
     fi
@@ -163,9 +163,10 @@ unblock_replay() {
 # Gives each pooler a moment to finish its transactions. It has paused once it says so in this setting (pooler.sh).
 await_poolers() {
     deadline=$(($(date +%s) + 4))
-    while read -r host port; do
+    while read -r host port tls; do
+        pooler="host=$host port=$port${tls:+$VERIFY}"
         while [ -n "$host" ] && [ "$(date +%s)" -lt "$deadline" ] &&
-            settings=$(psql -XAtq -d "host=$host port=$port user=postgres dbname=pgbouncer connect_timeout=2" -c 'show config'); do
+            settings=$(psql -XAtq -d "$pooler user=postgres dbname=pgbouncer connect_timeout=2" -c 'show config'); do
             case $settings in *'/* paused */'*) break ;; esac
             sleep 0.02
         done

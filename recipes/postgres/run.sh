@@ -41,7 +41,7 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/upgrade.sh"
 
 # The server's own environment still has the files of secrets that were removed.
-[ -n "$PARAMETER_TLS_CERTIFICATE" ] || TLS_CERTIFICATE=
+[ -n "$PARAMETER_TLS_CERTIFICATE" ] || TLS_CERTIFICATE=${HOLDFAST_TLS_IDENTITY:-} TLS_KEY=${HOLDFAST_TLS_IDENTITY:-}
 [ -n "$PARAMETER_TLS_CA" ] || TLS_CA=
 [ -z "${HOLDFAST_DRILL:-}" ] || PARAMETER_SOURCE=
 use_password_file

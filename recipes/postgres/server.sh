@@ -3,7 +3,9 @@
 
 SLOT=holdfast_$HOLDFAST_INSTANCE
 LOCAL="host='$HOLDFAST_DATA' port=$PORT"
-PRIMARY="host=${PRIMARY_HOST:-} port=${PRIMARY_PORT:-}"
+# The options for a connection to an instance that has a certificate from the cluster.
+VERIFY=${HOLDFAST_TLS_CA:+" sslmode=verify-ca sslrootcert='$HOLDFAST_TLS_CA'"}
+PRIMARY="host=${PRIMARY_HOST:-} port=${PRIMARY_PORT:-}${PRIMARY_TLS:+$VERIFY}"
 # No default of the server, a role or a database may fail, block or mislead the recipe's own statements.
 SESSION_OPTIONS="-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c idle_in_transaction_session_timeout=0 \
 -c synchronous_commit=local -c default_transaction_read_only=off -c default_transaction_isolation=read\\\\ committed \

@@ -28,7 +28,8 @@ keep_password() (
 # Replicates with the password that the primary at HOST PORT accepts.
 choose_password() {
     [ -e previous ] || return 0
-    if timeout 2 "$CLI" ${TLS_CA:+--tls --cacert "$TLS_CA"} -e -h "$1" -p "$2" ping >/dev/null 2>&1; then
+    tls=$(redis config get tls-replication 2>/dev/null | grep -x yes || true)
+    if timeout 2 "$CLI" ${tls:+--tls --cacert "$TLS_CA"} -e -h "$1" -p "$2" ping >/dev/null 2>&1; then
         redis -x config set masterauth <password >/dev/null && rm -f previous
     else
         redis -x config set masterauth <previous >/dev/null
@@ -128,6 +129,10 @@ promote() {
 follow() {
     take_role
     rm -f leading markers
+    if [ -n "${HOLDFAST_TLS_CA:-}" ]; then
+        # The primary is the last to get a certificate.
+        redis config set tls-replication "$([ -n "$PRIMARY_TLS" ] && echo yes || echo no)"
+    fi
     choose_password "$PRIMARY_HOST" "$PRIMARY_PORT"
     redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"
 }

@@ -13,6 +13,10 @@ else
 fi
 command -v $SERVER >/dev/null || { echo "neither Redis nor Valkey is installed, or in \`bin\`" >&2; exit 1; }
 
+if [ -n "${HOLDFAST_TLS_CA:-}" ]; then
+    TLS_CA=$HOLDFAST_TLS_CA TLS_CERTIFICATE=$HOLDFAST_TLS_IDENTITY TLS_KEY=$HOLDFAST_TLS_IDENTITY
+fi
+
 fail() { echo "$*" >&2; exit 1; }
 redis() { $CLI -e -s redis.sock "$@"; }
 remote() { $CLI ${TLS_CA:+--tls --cacert "$TLS_CA"} "$@"; }
@@ -106,11 +110,21 @@ apply_secrets() {
     [ -z "${TLS_CA:-}" ] || redis config set tls-cert-file "$TLS_CERTIFICATE" tls-key-file "$TLS_KEY" tls-ca-cert-file "$TLS_CA"
 }
 
+# Members can replicate only if they trust the same CA. One with TLS can also follow one without, outside Redis Cluster.
+validate_tls() {
+    running=${HOLDFAST_TLS_CA:+cluster} wanted=${HOLDFAST_TLS:+cluster}
+    running=${running:-${TLS_CA:+own}} wanted=${wanted:-${PARAMETER_TLS_CA:+own}}
+    case $running/$wanted in
+        "$running/$running") ;;
+        /cluster) [ -z "${PORT_BUS:-}" ] ||
+            fail "a running Redis Cluster cannot turn TLS on; restore a backup as a new service, or set \`tls = \"off\"\`" ;;
+        *) fail "members with these certificates cannot replicate from the running ones; restore a backup as a new service instead" ;;
+    esac
+}
+
 # Starts an empty server with the settings.
 validate() {
-    [ -z "${TLS_CA:-}" ] && has_tls='' || has_tls=true
-    [ "$has_tls" = "${PARAMETER_TLS_CA:-}" ] ||
-        fail "members with and without TLS cannot replicate; restore a backup as a new service instead"
+    validate_tls
     rm -rf check
     mkdir check
     trap 'rm -rf check' EXIT

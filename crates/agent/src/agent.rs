@@ -417,6 +417,7 @@ impl Agent {
             drivers: self.state.drivers.names().cloned().collect(),
             utilization: None,
             accepts_partial: true,
+            renews_certificates: true,
             driver_errors: Default::default(),
             agent_epoch: self.host.agent_epoch,
         }

@@ -24,11 +24,13 @@ use parking_lot::Mutex;
 use prost::Message;
 use proto::v1::{ResolveSecretsRequest, SecretRef};
 use rustix::fs::OFlags;
+use types::workload_tls::IDENTITY_SECRET;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::config::Config;
 use crate::exec::{marker, user};
 use crate::redact::Redactor;
+use crate::renewal::Renewal;
 use crate::service::Instance;
 use crate::start::StartId;
 use crate::variables::Environment;
@@ -61,6 +63,9 @@ pub struct SecretValues {
     /// The values of earlier starts, which the log may still contain. Newest first.
     #[prost(bytes = "vec", repeated, tag = "4")]
     pub earlier: Vec<Vec<u8>>,
+    /// Set if one of the values is the instance's certificate.
+    #[prost(message, optional, tag = "5")]
+    pub renewal: Option<Renewal>,
 }
 
 impl std::fmt::Debug for SecretValues {
@@ -167,6 +172,16 @@ impl SecretValues {
         fs::create_dir(dir.join(VALUES))?;
         let mut files = self.each().filter(|(secret, _)| secret.file);
         files.try_for_each(|(secret, value)| write_private(&file_path(dir, secret), value, user))
+    }
+
+    /// Removes the file of a certificate that was issued without the instance's address, as a standby's is. A running sandbox
+    /// then keeps the one that it has. Blocks.
+    pub fn withhold_incomplete_certificate(&self, dir: &Path) -> io::Result<()> {
+        if self.renewal.as_ref().is_none_or(Renewal::has_address) {
+            return Ok(());
+        }
+        let mut certificates = self.each().filter(|(secret, _)| secret.name == IDENTITY_SECRET);
+        certificates.try_for_each(|(secret, _)| fs::remove_file(file_path(dir, secret)))
     }
 
     /// Atomically replaces the files of a running instance that have changed. Those that it no longer refers to stay until its

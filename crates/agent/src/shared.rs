@@ -16,13 +16,14 @@ use std::time::Duration;
 use env::Env;
 use proto::v1::ResolveSecretsRequest;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 pub use crate::cluster::{HostListeners, ServiceListeners, SharedRecords};
 use crate::cluster::{decode, encode};
 use crate::config::Config;
 use crate::error::Error;
 use crate::files::{self, FileError, io_error};
+use crate::renewal::Renewal;
 use crate::secrets::{SecretStore, SecretValues};
 use crate::service::Service;
 use crate::start::StartId;
@@ -109,22 +110,28 @@ pub async fn keep_secrets(config: &Config, env: &Env, mut records: watch::Receiv
             let mut needed = BTreeSet::new();
             for (space, service) in latest.decoded() {
                 needed.extend(service.instances.keys().map(|id| (space, *id)));
-                is_complete &= fetch_missing(store, &config.name, space, &service).await;
+                is_complete &= fetch_missing(store, env, &config.name, space, &service).await;
             }
             held.difference(&needed).for_each(|key| store.remove(*key));
             held = needed;
         }
-        if !is_complete || records.changed().await.is_err() {
+        // A certificate becomes due without a change of the records.
+        if !is_complete || matches!(timeout(RETRY_DELAY, records.changed()).await, Ok(Err(_))) {
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Returns whether the store now has the secrets of all of a service's assigned instances.
-async fn fetch_missing(store: &SecretStore, host: &str, space: u32, service: &Service) -> bool {
+async fn fetch_missing(store: &SecretStore, env: &Env, host: &str, space: u32, service: &Service) -> bool {
     for (id, instance) in &service.instances {
         let key = (space, *id);
-        let is_missing = !instance.secrets().is_empty() && !store.get(key).values.belong_to(instance);
+        let held = store.get(key).values;
+        let is_due = held
+            .renewal
+            .as_ref()
+            .is_some_and(|renewal| renewal.is_due("", env.clock.wall_ms()));
+        let is_missing = !instance.secrets().is_empty() && (is_due || !held.belong_to(instance));
         let Some(order) = instance.assignment.as_ref().filter(|_| is_missing) else {
             continue;
         };
@@ -135,10 +142,12 @@ async fn fetch_missing(store: &SecretStore, host: &str, space: u32, service: &Se
             version: order.version,
             host: host.to_owned(),
             prefetch: false,
+            address: String::new(),
         };
         let fetched = store.fetch(request).await.map_err(|error| error.to_string());
         let checked = fetched.and_then(|values| {
             let values = SecretValues {
+                renewal: Renewal::of(&values, "", env.clock.wall_ms())?,
                 references: instance.secrets().to_vec(),
                 restore_epoch: StartId(instance.start).restore_epoch(),
                 values,

@@ -31,6 +31,7 @@ pub mod secrets;
 mod service;
 mod store;
 mod time;
+pub mod workloads;
 
 use std::sync::Arc;
 

@@ -272,4 +272,7 @@ pub struct SecretVersion {
     /// The id of the key that encrypts the value, in hexadecimal.
     #[prost(string, tag = "4")]
     pub key_id: String,
+    /// If the value is a CA's key, its certificate in PEM. Reading it needs no keyring.
+    #[prost(string, tag = "5")]
+    pub certificate: String,
 }

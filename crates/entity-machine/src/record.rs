@@ -151,6 +151,9 @@ pub struct Member {
     /// Whether its code knows signals and patches.
     #[prost(bool, tag = "13")]
     pub has_signals: bool,
+    /// The digest of the certificate that it has generated; empty for none.
+    #[prost(bytes = "vec", tag = "14")]
+    pub fingerprint: Vec<u8>,
 }
 
 /// What a member may still be running in shards that it has lost.

@@ -36,6 +36,9 @@ use crate::metrics::Metrics;
 const PLAN_ATTEMPTS: usize = 3;
 /// Size of a ticket key, in 64-bit words.
 const TICKET_KEY_WORDS: usize = 4;
+const FINGERPRINT_BYTES: usize = 32;
+/// The first version at which all controllers know `Member::fingerprint`.
+const STORES_FINGERPRINTS: types::ClusterVersion = types::ClusterVersion(16);
 
 type Statuses = mpsc::Sender<Result<v1::MemberStatus, Status>>;
 
@@ -135,8 +138,17 @@ impl Attachment {
             let text = "the namespace, the service and the member's ID must not change within a stream";
             return Err(Status::invalid_argument(text));
         }
+        let mut member = convert::member(heartbeat, self.stream);
+        if ![0, FINGERPRINT_BYTES].contains(&member.fingerprint.len()) {
+            return Err(Status::invalid_argument(
+                "the fingerprint must be a SHA-256 digest",
+            ));
+        }
+        if self.application.core.map().version() < STORES_FINGERPRINTS {
+            member.fingerprint.clear();
+        }
         let change = EntityChange::Heartbeat(Heartbeat {
-            member: convert::member(heartbeat, self.stream),
+            member,
             ticket_key: self.ticket_key.clone(),
         });
         let renewed = self.application.propose(change).await;

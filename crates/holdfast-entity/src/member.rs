@@ -18,6 +18,7 @@ mod membership;
 mod metrics;
 mod options;
 mod reads;
+mod security;
 mod server;
 mod store;
 mod table;
@@ -160,10 +161,12 @@ impl Member {
         let types = index_types(handlers.types()).map_err(invalid)?;
         let options = self.0.options.lock().take();
         let options = options.ok_or_else(|| invalid("a member runs only once".to_owned()))?;
+        let security = security::Security::new(&options)?;
         let scheme = if options.tls.is_some() { "https" } else { "http" };
         let identity = v1::ApplicationMember {
             id: self.0.id,
             name: options.name,
+            fingerprint: security.fingerprint(),
             address: format!("{scheme}://{}", options.address),
             schemas: types
                 .values()
@@ -198,7 +201,7 @@ impl Member {
         server.spawn(server::serve(
             runtime.clone(),
             options.incoming,
-            options.tls,
+            Arc::new(security),
             closing.clone(),
         ));
         let stop = async {

@@ -47,6 +47,7 @@ mod table;
 mod tcp;
 mod tls;
 mod tunnel;
+mod upstream_tls;
 mod version_load;
 mod watcher;
 

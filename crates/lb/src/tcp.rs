@@ -29,6 +29,7 @@ use crate::load::InFlightGuard;
 use crate::open_files::{self, WarningLimiter};
 use crate::proxy::Proxy;
 use crate::rejection::Rejection;
+use crate::upstream_tls::{self, Buffered, Failure};
 
 /// Size of a connection's buffer in each direction.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -101,22 +102,44 @@ impl TcpProxy {
 
     async fn forward(&self, client: &mut Connection) -> Result<(), CloseReason> {
         let mut received = Vec::new();
-        let mut upstream = self.connect(client, &mut received).await?;
-        let instance = &mut upstream.connection;
+        let upstream = self.connect(client, &mut received).await?;
+        let member = &upstream.member;
         let copy = async move {
-            instance.write_all(&received).await?;
+            let mut instance = upstream.connection;
+            if !member.endpoint.tls.is_empty() && member.address(&self.route.port) == member.address("") {
+                let client = Buffered {
+                    connection: client,
+                    unread: &mut received,
+                };
+                // Boxed, because every connection's task would otherwise have room for a handshake.
+                let negotiated = Box::pin(upstream_tls::negotiate(&member.endpoint, client, instance)).await;
+                instance = negotiated.map_err(|failure| self.record_negotiation(member, failure))?;
+            }
+            instance.write_all(&received).await.map_err(|_| "reset")?;
+            instance.flush().await.map_err(|_| "reset")?;
             drop(received);
-            copy_bidirectional_with_sizes(client, instance, BUFFER_BYTES, BUFFER_BYTES).await
+            let copied = copy_bidirectional_with_sizes(client, &mut instance, BUFFER_BYTES, BUFFER_BYTES);
+            copied.await.map(drop).map_err(|_| "reset")
         };
         tokio::select! {
             // Checked first, so that nothing more reaches a former primary.
             biased;
-            () = upstream.invalidated.cancelled() => Err(if upstream.member.removed.is_cancelled() {
+            () = upstream.invalidated.cancelled() => Err(if member.removed.is_cancelled() {
                 "instance_removed"
             } else {
                 "role_changed"
             }),
-            copied = copy => copied.map(drop).map_err(|_| "reset"),
+            copied = copy => copied,
+        }
+    }
+
+    fn record_negotiation(&self, member: &Member, failure: Failure) -> CloseReason {
+        match failure {
+            Failure::Closed => "reset",
+            Failure::Handshake(error) => {
+                self.record_failure(member, &member.endpoint.address, &error);
+                "tls"
+            }
         }
     }
 

@@ -105,6 +105,8 @@ pub struct Status {
     pub health: String,
     /// The ready and the desired instances, such as `2/3`.
     pub ready: String,
+    /// The CA with which clients verify the instances, in PEM. Empty if they have no certificates from it.
+    pub ca: String,
     pub conditions: Vec<Condition>,
 }
 
@@ -130,6 +132,7 @@ impl Status {
             .filter(|instance| instance.state() == v1::InstanceState::InstanceReady);
         self.service = format!("{}/{}", view.namespace, view.name);
         self.version = service.version;
+        self.ca.clone_from(&view.tls_ca);
         self.health = status
             .health()
             .as_str_name()

@@ -28,7 +28,7 @@
 //!
 //! See `docs/design/services.md`.
 
-mod assignments;
+pub(crate) mod assignments;
 pub mod backup;
 mod cache;
 pub mod drill;

@@ -25,6 +25,7 @@ mod site;
 mod task;
 pub(crate) mod view;
 mod volume;
+mod workload_tls;
 mod write;
 
 use std::sync::Arc;
@@ -227,7 +228,11 @@ impl Services for Service {
         let request = request.into_inner();
         let view = async {
             let space = self.space(&request.namespace, &request.name).await?;
-            view::read_view(&self.core, &space).await
+            let mut view = view::read_view(&self.core, &space).await?;
+            if view.spec.as_ref().is_some_and(workload_tls::has_certificates) {
+                view.tls_ca = self.workload_ca(&space).await?;
+            }
+            Ok(view)
         };
         into_rpc_result(view.await)
     }

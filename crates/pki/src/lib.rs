@@ -1,7 +1,7 @@
 //! A small certificate authority, for `holdfast tls`, `holdfast dev --secure`, controllers that have the issuing key, and tests.
 //!
 //! New keys are ECDSA P-256. Every certificate is verified before it is returned.
-//! The common name (CN) is the holder's name and the organizations (O) are its groups. Only
+//! The common name (CN) is the holder's name and the organizations (O) are its groups. From the cluster's CA, only
 //! a controller's certificate is valid both as a server's and as a client's.
 
 mod key;
@@ -78,6 +78,8 @@ pub enum Kind {
     User,
     /// A load balancer or a driver: a server.
     Server,
+    /// An instance: a server, and a client of its peers.
+    Workload,
 }
 
 /// The period in which a certificate is valid, in milliseconds since the Unix epoch.
@@ -399,6 +401,7 @@ impl Subject<'_> {
             Kind::Agent => (vec![ClientAuth], Some(AGENTS)),
             Kind::User => (vec![ClientAuth], None),
             Kind::Server => (vec![ServerAuth], None),
+            Kind::Workload => (vec![ServerAuth, ClientAuth], None),
         };
         let hosts = if !usages.contains(&ServerAuth) {
             Vec::new()
@@ -422,6 +425,11 @@ impl Subject<'_> {
         params.use_authority_key_identifier_extension = true;
         Ok(params)
     }
+}
+
+/// Whether a certificate can be valid for `host`.
+pub fn is_host(host: &str) -> bool {
+    check_host(host).is_ok()
 }
 
 fn check_host(host: &str) -> Result<String, Error> {

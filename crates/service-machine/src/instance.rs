@@ -127,6 +127,7 @@ impl Instance {
             component: self.component.clone(),
             shard: self.shard,
             role: self.role.clone(),
+            tls: spec.launch.tls.clone(),
             ordinal: grouped.map_or(0, |instance| instance.ordinal),
             addresses: grouped
                 .map(|instance| instance.addresses.clone())

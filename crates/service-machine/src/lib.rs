@@ -43,6 +43,7 @@ pub mod upgrade;
 pub mod validation;
 pub mod volume;
 pub mod workload;
+mod workload_tls;
 
 pub use command::{Change, GroupStep, Reconcile, ServiceCommand, Step};
 pub use extension::{EXTENSION, MACHINE};

@@ -172,6 +172,9 @@ pub struct Launch {
     /// Set by the node that proposes the spec.
     #[prost(message, optional, tag = "22")]
     pub resolved_image: Option<ResolvedImage>,
+    /// The protocol for which each instance gets a certificate; empty for none. See [`types::workload_tls`].
+    #[prost(string, tag = "23")]
+    pub tls: String,
 }
 
 /// A port that the instance listens on. It is passed in the variable `PORT_NAME`, and the first one also in

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The fields that only a component has.
-pub const COMPONENT_FIELDS: [&str; 9] = [
+pub const COMPONENT_FIELDS: [&str; 10] = [
     "data_version",
     "shards",
     "after",
@@ -40,6 +40,7 @@ pub const COMPONENT_FIELDS: [&str; 9] = [
     "files",
     "archive",
     "origin",
+    "tls",
 ];
 
 /// The fields of a service file or of one of its components, before validation.
@@ -68,6 +69,7 @@ pub struct File {
     #[serde(deserialize_with = "signal")]
     pub stop_signal: Option<String>,
     pub user: Option<String>,
+    pub tls: Option<String>,
     #[serde(deserialize_with = "command")]
     pub setup: Option<Vec<String>>,
     #[serde(deserialize_with = "non_zero")]

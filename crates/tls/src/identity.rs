@@ -15,8 +15,8 @@ use crate::{Certificate, Error, files};
 /// A certificate chain with its private key.
 #[derive(Clone)]
 pub struct Identity {
-    key: Arc<CertifiedKey>,
-    certificate: Certificate,
+    pub(crate) key: Arc<CertifiedKey>,
+    pub(crate) certificate: Certificate,
 }
 
 impl Identity {
@@ -28,6 +28,15 @@ impl Identity {
             key: files::identity(chain, source, pem, source)?,
             certificate: parsed.swap_remove(0),
         })
+    }
+
+    /// The SHA-256 digest of its certificate, for [`crate::Tls::pinned`].
+    pub fn fingerprint(&self) -> Vec<u8> {
+        self.key
+            .cert
+            .first()
+            .map(crate::pinned::fingerprint)
+            .unwrap_or_default()
     }
 
     /// When it expires, in milliseconds since the Unix epoch.

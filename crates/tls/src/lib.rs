@@ -5,8 +5,10 @@
 //! the current CA bundle and the current time.
 
 mod certificate;
+mod connector;
 mod files;
 mod identity;
+mod pinned;
 mod rejection;
 mod revocation;
 #[cfg(test)]
@@ -31,9 +33,11 @@ pub use tokio_rustls;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 pub use self::certificate::{CONTROLLERS, Certificate};
+pub use self::connector::Connector;
 pub use self::files::certificates_only;
 use self::files::{Check, Loaded, Reloader};
 pub use self::identity::{Identity, SniAcceptor};
+use self::pinned::PinnedVerifier;
 use self::rejection::{explain, linger};
 pub use self::rejection::{refuse_plaintext, rejection};
 pub use self::revocation::{Revocations, serial_number};
@@ -83,29 +87,53 @@ enum Clients<'a> {
 
 /// A CA bundle and an identity that follow their files. Clones share them.
 #[derive(Clone)]
-pub struct Tls(Arc<Mutex<Reloader>>);
+pub struct Tls {
+    files: Arc<Mutex<Reloader>>,
+    /// If set, the only certificate that a server may have.
+    pinned: Option<Arc<PinnedVerifier>>,
+}
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tls").field(&self.0.lock().files).finish()
+        f.debug_tuple("Tls").field(&self.files.lock().files).finish()
     }
 }
 
 impl Tls {
     /// Reads and checks the files.
     pub fn load(files: TlsFiles) -> Result<Tls, Error> {
-        Ok(Tls(Arc::new(Mutex::new(Reloader::new(files)?))))
+        Ok(Tls {
+            files: Arc::new(Mutex::new(Reloader::new(files)?)),
+            pinned: None,
+        })
+    }
+
+    /// Returns a client without a certificate, which trusts only the server with this [`Identity::fingerprint`].
+    pub fn pinned(fingerprint: &[u8]) -> Result<Tls, Error> {
+        Ok(Tls {
+            pinned: Some(Arc::new(PinnedVerifier(fingerprint.to_vec()))),
+            ..Tls::load(TlsFiles::default())?
+        })
+    }
+
+    /// This side's certificate and key, as they are now.
+    pub fn identity(&self) -> Option<Identity> {
+        let loaded = self.current();
+        Some(Identity {
+            key: loaded.identity.clone()?,
+            certificate: loaded.certificate.clone()?,
+        })
     }
 
     fn current(&self) -> Arc<Loaded> {
-        self.0.lock().refresh().loaded.clone()
+        self.files.lock().refresh().loaded.clone()
     }
 
     /// Makes reloads also check that the certificate stays a controller's that its peers accept under these hosts. See
     /// [`Certificate::is_controller`]. Any other server's bundle is for its clients, and need not trust the server.
     pub fn keep_serving(&self, hosts: Vec<String>, controller_names: Vec<String>) {
         let hosts = hosts.into_iter().map(Check::Host);
-        self.0.lock().add_checks(
+        self.files.lock().add_checks(
             [Check::Server, Check::Controller(controller_names)]
                 .into_iter()
                 .chain(hosts),
@@ -114,17 +142,17 @@ impl Tls {
 
     /// Loads changed files now, instead of within a second.
     pub fn reload(&self) {
-        self.0.lock().reload();
+        self.files.lock().reload();
     }
 
     /// A number that increases whenever changed files have been loaded.
     pub fn generation(&self) -> u64 {
-        self.0.lock().refresh().generation
+        self.files.lock().refresh().generation
     }
 
     /// Why the files cannot be used as they are now, in which case an earlier version is still in use.
     pub fn reload_error(&self) -> Option<Error> {
-        self.0.lock().refresh().error.clone()
+        self.files.lock().refresh().error.clone()
     }
 
     /// This side's certificate.
@@ -152,8 +180,11 @@ impl Tls {
         let loaded = self.current();
         let builder = ClientConfig::builder_with_provider(files::provider())
             .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_webpki_verifier(loaded.server_verifier()?);
+            .map_err(io::Error::other)?;
+        let builder = match self.pinned.clone() {
+            Some(pinned) => builder.dangerous().with_custom_certificate_verifier(pinned),
+            None => builder.with_webpki_verifier(loaded.server_verifier()?),
+        };
         let mut config = match loaded.identity.clone() {
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             None => builder.with_no_client_auth(),
@@ -193,7 +224,22 @@ impl Tls {
         client_auth: ClientAuth,
         alpn: &[&[u8]],
     ) -> io::Result<server::TlsStream<S>> {
-        self.accept_with(stream, client_auth, Clients::Programs, alpn)
+        self.accept_with(stream, client_auth, Clients::Programs, alpn, None)
+            .await
+    }
+
+    /// Like [`Tls::accept`], with another certificate. A client may present one too, if there is a CA to verify it.
+    pub async fn accept_as<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        identity: &Identity,
+        stream: S,
+        alpn: &[&[u8]],
+    ) -> io::Result<server::TlsStream<S>> {
+        let client_auth = match self.files.lock().files.ca {
+            Some(_) => ClientAuth::Optional,
+            None => ClientAuth::None,
+        };
+        self.accept_with(stream, client_auth, Clients::Programs, alpn, Some(identity))
             .await
     }
 
@@ -204,7 +250,7 @@ impl Tls {
         stream: S,
         alpn: &[&[u8]],
     ) -> io::Result<server::TlsStream<S>> {
-        self.accept_with(stream, ClientAuth::Optional, Clients::Browsers, alpn)
+        self.accept_with(stream, ClientAuth::Optional, Clients::Browsers, alpn, None)
             .await
     }
 
@@ -219,6 +265,7 @@ impl Tls {
             ClientAuth::Required,
             Clients::Controllers(names),
             &[HTTP2],
+            None,
         )
         .await
     }
@@ -229,6 +276,7 @@ impl Tls {
         client_auth: ClientAuth,
         clients: Clients<'_>,
         alpn: &[&[u8]],
+        identity: Option<&Identity>,
     ) -> io::Result<server::TlsStream<S>> {
         let loaded = self.current();
         let builder = ServerConfig::builder_with_provider(files::provider())
@@ -248,7 +296,8 @@ impl Tls {
                 }))
             }
         };
-        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(loaded.identity()?)));
+        let key = identity.map_or_else(|| loaded.identity(), |identity| Ok(identity.key.clone()))?;
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -296,7 +345,7 @@ impl Tls {
 
     /// The CA bundle in use, in PEM.
     pub fn authorities_pem(&self) -> String {
-        self.0.lock().refresh().authorities_pem()
+        self.files.lock().refresh().authorities_pem()
     }
 
     /// Verifies a server's chain against the current CA bundle and time, as a handshake would.

@@ -184,7 +184,7 @@ async fn removed_ca_locks_out_a_client_that_was_connected_before() {
     let chain = user.current().identity().unwrap().cert.clone();
     server.verify_client(&chain).unwrap();
     fs::write(&bundle, new.authority.cert()).unwrap();
-    server.0.lock().reload();
+    server.files.lock().reload();
     server.verify_client(&chain).unwrap_err();
     assert_reasons(
         handshake(&user, "a.test", &server, None).await,
@@ -215,13 +215,13 @@ fn broken_replacement_keeps_the_last_good_files() {
         (&next.cert[..], "not the key of"),
     ] {
         fs::write(&cert, text).unwrap();
-        tls.0.lock().reload();
+        tls.files.lock().reload();
         let error = tls.reload_error().unwrap().to_string();
         assert!(error.contains(cause) && error.contains("node.crt"), "{error}");
         assert_eq!((tls.certificate().as_ref(), tls.generation()), (Some(&first), 0));
     }
     fs::write(files.key.unwrap(), &next.key).unwrap();
-    tls.0.lock().reload();
+    tls.files.lock().reload();
     assert_eq!((tls.reload_error(), tls.generation()), (None, 1));
     assert_eq!(tls.certificate().unwrap().common_name, "next");
 }
@@ -299,4 +299,18 @@ fn replacement_that_would_not_work_is_not_loaded() {
         1,
         "a bundle that does not trust the certificate"
     );
+}
+
+#[tokio::test]
+async fn a_pinned_client_accepts_one_certificate_of_a_ca() {
+    let site = Site::new();
+    let [one, other] = ["one", "other"].map(|name| site.tls(Kind::Server, name));
+    let identity = one.identity().unwrap();
+    let client = Tls::pinned(&identity.fingerprint()).unwrap();
+    for (identity, is_accepted) in [(identity, true), (other.identity().unwrap(), false)] {
+        let (near, far) = duplex(64 * 1024);
+        let connect = async { client.connect("elsewhere.test", near).await.map(drop) };
+        let (connected, _) = tokio::join!(connect, one.accept_as(&identity, far, &[]));
+        assert_eq!(connected.is_ok(), is_accepted);
+    }
 }

@@ -6,6 +6,7 @@ pub mod id;
 pub mod injected_bug;
 pub mod limits;
 pub mod stored_text;
+pub mod workload_tls;
 
 pub use epoch::{BootId, ClusterVersion, Generation, Incarnation};
 pub use holdfast_id::entity;

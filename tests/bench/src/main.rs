@@ -205,6 +205,8 @@ enum Part {
     Stateful,
     /// Failovers beside other users, online changes, PgBouncer, a major upgrade and a long archive; needs root.
     Databases,
+    /// `pgbench` and `redis-benchmark` through the load balancer, with TLS against plaintext; needs root.
+    Encryption,
     /// The cost of events in the service of `fleet`, and in one that is ten times as large.
     Scale,
     /// Planning, rollout and admission in a service of --shards shards over ten sites.
@@ -322,6 +324,7 @@ impl Part {
             Part::Balancer => measure::services::balancer::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Databases => measure::stateful::run_databases(options).await,
+            Part::Encryption => measure::stateful::run_encryption(options).await,
             Part::Scale => measure::services::scale::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
             Part::Entities => measure::entities::run(options).await,

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from tests.compat.harness import output, spawn, until
 from tests.integration.databases import PASSWORD, Address, Database, MariaDb, Postgres, SynchronousRedis
+from tests.integration.encryption import bench as encryption
 from tests.integration.failover import operations, peers
 from tests.integration.failover.cluster import Cluster, Group, parse_address
 from tests.integration.failover.hosts import Network, log, send_signal
@@ -26,6 +27,8 @@ from tests.integration.load import Writer
 PARTS = ("redis", "throughput", "sentinel", "postgres", "archive", "patroni")
 # Those of `ONLY=databases`.
 DATABASE_PARTS = ("busy", "changes", "upgrade", "planning")
+# That of `ONLY=encryption`.
+ENCRYPTION_PART = "encryption"
 # Faults that are over quickly are repeated this often in each round.
 REPEATS = 3
 REQUESTS = 100_000
@@ -194,6 +197,9 @@ def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]
     if "patroni" in parts:
         bench.add("patroni cut", *peers.patroni_failovers(network, others, etcd, rounds))
     measure_operations(bench, partial(Cluster, network, binary), parts)
+    if ENCRYPTION_PART in parts:
+        for name, rate in encryption.samples(binary, rounds):
+            bench.add(name, rate)
     print(json.dumps(bench.samples))
 
 

@@ -123,16 +123,22 @@ class Deployment:
         try:
             keyring = self.dir / self.sandbox.write("keyring", base64.b64encode(os.urandom(32)).decode())
             repository = f"snapshots.repository={self.start_repository()}"
-            self.sandbox.cluster(3, 1, "--set", repository, "--set", f"auth.keyring={keyring}")
+            self.start_controllers("--set", repository, "--set", f"auth.keyring={keyring}")
             for name in ["redis-password", "postgres-password", "mariadb-password"]:
                 self.set_secret(name, PASSWORD)
             for number in range(1, self.agent_count + 1):
                 ports = [f"--ports={24000 + 200 * number}-{24199 + 200 * number}"] if self.address else []
-                self.sandbox.add_host(f"host-{number}", *ports, address=self.address)
+                self.start_agent(f"host-{number}", *ports)
         except BaseException as error:
             self.__exit__(type(error))
             raise
         return self
+
+    def start_controllers(self, *arguments: str) -> None:
+        self.sandbox.cluster(3, 1, *arguments)
+
+    def start_agent(self, name: str, *arguments: str) -> None:
+        self.sandbox.add_host(name, *arguments, address=self.address)
 
     def __exit__(self, failure: object = None, *_: object) -> None:
         if failure:

@@ -14,6 +14,7 @@ use super::state::{HostState, InstanceView};
 use crate::config::Config;
 use crate::devices::{self, Device};
 use crate::disk::PrepareError;
+use crate::exec::user::InstanceUser;
 use crate::ports;
 use crate::start::StartId;
 use crate::step::ObservedState;
@@ -66,6 +67,19 @@ pub async fn reserve(
     if !is_sandboxed {
         let checked = ports::check_fixed(net, &host.config.address, &launch.ports).await;
         checked.map_err(Denial::Refused)?;
+        let instance = state.instance(key).expect("the instance exists");
+        let user = host.user(
+            instance,
+            instance.record.assigned_directory().unwrap_or(key.1),
+            launch,
+        );
+        if !matches!(user, InstanceUser::Host(_)) {
+            let prepared = host.env.blocking.run(move || user.prepare()).await;
+            prepared
+                .map_err(|error| error.to_string())
+                .flatten()
+                .map_err(Denial::Failed)?;
+        }
     }
     let taken: BTreeSet<u32> = state
         .all_instances()

@@ -142,6 +142,7 @@ impl<'a> ContextBuilder<'a> {
                 instance: id,
                 ordinal: order.ordinal,
                 addresses: addresses(&record.ports, &host.address),
+                tls: !launch.tls.is_empty(),
             };
             let default_port = launch.ports.first().map_or("", |port| &port.name);
             Topology::new(assignment, own, default_port, &groups)
@@ -153,12 +154,15 @@ impl<'a> ContextBuilder<'a> {
                 .iter()
                 .flat_map(|dir| secrets.values.variables(dir)),
         );
-        // A container's user and working directory exist only in its image.
+        // A container's working directory exists only in its image.
         let is_container = launch.driver == "docker";
-        let user = if is_container || sandbox.is_some() {
-            String::new()
-        } else {
-            crate::exec::user::or_default(&launch.user).to_owned()
+        let user = match sandbox {
+            Some(_) => String::new(),
+            None => self
+                .host
+                .user(instance, instance.directory(), &launch)
+                .name()
+                .to_owned(),
         };
         let docker = self
             .host

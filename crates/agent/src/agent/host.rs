@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use env::Env;
+use proto::v1::Launch;
 use tokio::sync::watch;
 
 use super::InstanceKey;
+use super::state::InstanceView;
 use crate::backup::Transfer;
 use crate::cluster::HostListeners;
 use crate::command_runner::CommandRunner;
@@ -13,6 +15,7 @@ use crate::config::Config;
 use crate::docker::DockerDriver;
 use crate::environment::HostEnvironment;
 use crate::exec::marker::{self, ProcessMarker};
+use crate::exec::user::{self, InstanceUser};
 use crate::monitor::Monitor;
 use crate::store::Store;
 
@@ -49,6 +52,20 @@ impl LocalHost {
             number: 0,
         };
         [mark.hook_tag(&owner), mark.role_probe_tag(&owner)]
+    }
+
+    /// Returns the user of an instance's programs on this host, if it uses the directory with this id.
+    pub fn user(&self, instance: InstanceView<'_>, directory: u64, launch: &Launch) -> InstanceUser {
+        // A container's user exists only in its image.
+        if launch.driver == "docker" {
+            return InstanceUser::Host(String::new());
+        }
+        let paths = self.store.paths(instance.key.0, directory);
+        user::of_instance(
+            &instance.service.namespace,
+            launch,
+            &[&paths.data(), &paths.cache],
+        )
     }
 
     /// Returns the tag of a service's `setup`. No instance has the id 0.

@@ -252,6 +252,8 @@ fn launch_request(
     // A template's directory can have links into those of earlier templates.
     let templates = paths.shared.parent().filter(|_| paths.shared != paths.cache);
     let container = container_options(&launch, instance, context);
+    // Other drivers have defaults of their own, and a container's user is not one of the host's.
+    let is_host_user = !context.user.is_empty() && (launch.driver == "exec" || !launch.user.is_empty());
     LaunchRequest {
         namespace: instance.service.namespace.clone(),
         service: instance.service.name.clone(),
@@ -276,7 +278,11 @@ fn launch_request(
         memory_bytes: launch.memory_bytes,
         data: text(&paths.data()),
         ports: instance.record.ports.clone(),
-        user: launch.user,
+        user: if is_host_user {
+            context.user.clone()
+        } else {
+            launch.user
+        },
         cpu_limit_milli: limits.cpu_milli,
         memory_limit_bytes: limits.memory_bytes,
         stop_signal: launch.stop_signal,

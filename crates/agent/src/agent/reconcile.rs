@@ -149,7 +149,7 @@ impl Agent {
             self.start_step(key, step);
         }
         let state = &self.state;
-        self.secrets.sync(state, space, &mut self.jobs);
+        self.secrets.sync(state, space, &self.sandboxes, &mut self.jobs);
         let contexts = ContextBuilder::new(&self.host, &self.secrets, &self.sandboxes);
         for instance in state.instances(space) {
             let context = || contexts.build(instance, self.setups.directory(instance));

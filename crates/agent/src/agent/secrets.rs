@@ -9,8 +9,10 @@ use proto::v1::ResolveSecretsRequest;
 use super::admission::{self, Denial};
 use super::events::{Event, Jobs};
 use super::host::LocalHost;
+use super::sandboxes::Sandboxes;
 use super::state::{HostState, InstanceView};
 use super::{InstanceKey, RETRY_DELAY};
+use crate::renewal::Renewal;
 use crate::secrets::{HeldSecrets, SecretStore, SecretValues};
 use crate::start::StartId;
 use crate::step::{ObservedState, Step};
@@ -19,7 +21,7 @@ use crate::volume;
 /// Why secrets were not fetched.
 pub struct FetchError {
     text: String,
-    /// Whether it fails a start that has not been launched. Otherwise no controller has responded.
+    /// Whether it fails a start that has not been launched. Otherwise the request is repeated.
     is_fatal: bool,
 }
 
@@ -71,8 +73,8 @@ impl Secrets {
             .text(&text[..end.unwrap_or(text.len())])
     }
 
-    /// Requests the secrets that are needed and missing.
-    pub fn sync(&mut self, state: &HostState, space: u32, jobs: &mut Jobs) {
+    /// Requests the secrets that are needed and missing, or whose certificate is due.
+    pub fn sync(&mut self, state: &HostState, space: u32, sandboxes: &Sandboxes, jobs: &mut Jobs) {
         for instance in state.instances(space) {
             let InstanceView {
                 key, service, record, ..
@@ -83,7 +85,15 @@ impl Secrets {
             let Some(order) = record.assignment.as_ref().filter(|order| order.runs && is_needed) else {
                 continue;
             };
-            if self.has_all(instance) || !self.fetching.insert(key) {
+            let address = sandboxes.address(instance).to_owned();
+            let clock = self.host.env.clock.clone();
+            let held = self.get(key).values;
+            let is_due = held
+                .renewal
+                .as_ref()
+                .is_some_and(|renewal| renewal.is_due(&address, clock.wall_ms()));
+            let is_renewal = self.has_all(instance);
+            if (is_renewal && !is_due) || !self.fetching.insert(key) {
                 continue;
             }
             let request = ResolveSecretsRequest {
@@ -93,16 +103,22 @@ impl Secrets {
                 version: order.version,
                 host: self.host.config.name.clone(),
                 prefetch: false,
+                address: address.clone(),
             };
             let references = record.secrets().to_vec();
             let store = self.store.clone();
             jobs.spawn(async move {
                 let fetched = store.fetch(request).await.map_err(|error| FetchError {
                     text: error.to_string(),
-                    is_fatal: !is_transient(&error),
+                    is_fatal: !is_renewal && !is_transient(&error),
                 });
                 let outcome = fetched.and_then(|values| {
+                    let renewal = Renewal::of(&values, &address, clock.wall_ms());
                     let values = SecretValues {
+                        renewal: renewal.map_err(|text| FetchError {
+                            text,
+                            is_fatal: false,
+                        })?,
                         references,
                         restore_epoch: start.restore_epoch(),
                         values,

@@ -100,8 +100,11 @@ impl Watchers {
         }
         let mut watched = current.unwrap_or_else(|| self.start(instance, context()));
         let supervisor = watched.supervisor.as_ref();
-        let awaits_secrets = supervisor.is_some_and(|(inputs, _)| inputs.borrow().awaits_secrets);
-        if has_changed || awaits_secrets {
+        let has_other_secrets = supervisor.is_some_and(|(inputs, _)| {
+            let input = inputs.borrow();
+            input.awaits_secrets || input.secrets.values.renewal != secrets.get(instance.key).values.renewal
+        });
+        if has_changed || has_other_secrets {
             self.update(instance, &mut watched, context);
         }
         self.watched.insert(instance.key, watched);
@@ -262,6 +265,7 @@ impl Watchers {
             name: context.name,
             paths: context.paths,
             is_in_container: context.container.is_some(),
+            has_container_user: instance.record.driver == "docker",
             sandbox: context.sandbox,
             transfer: self.host.transfer.clone(),
             blocking: self.host.env.blocking,

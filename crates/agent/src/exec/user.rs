@@ -1,5 +1,6 @@
 //! The operating system user that an instance, its probes and its hooks run as.
 
+mod namespaces;
 mod restriction;
 
 use std::ffi::CString;
@@ -10,7 +11,8 @@ use std::process::Command;
 
 use nix::unistd::{self, Gid, Uid};
 
-pub use self::restriction::{UserRestriction, check_readable, or_default};
+pub use self::namespaces::{InstanceUser, create_account};
+pub use self::restriction::{UserRestriction, check_readable, of_instance, or_default};
 
 /// A user of this host, with its groups.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -55,6 +55,8 @@ pub struct HookRunner {
     pub sandbox: Option<Arc<Sandbox>>,
     /// Whether commands run in a container that has the instance's directories mounted.
     pub is_in_container: bool,
+    /// Whether the instance is a container, even if its hooks run on the host.
+    pub has_container_user: bool,
     pub hooks: InstanceCommands,
     pub probes: InstanceCommands,
     pub transfer: Transfer,
@@ -111,6 +113,9 @@ impl HookRunner {
                 Some(secrets) if is_inherited => input.secrets.values.write_files(secrets, &user)?,
                 Some(secrets) => input.secrets.values.update_files(secrets, &user)?,
                 None => {}
+            }
+            if let Some(secrets) = &secrets {
+                input.secrets.values.withhold_incomplete_certificate(secrets)?;
             }
             let rendered = files::update(&dir, &input)?;
             // A released agent has left no digests in the sandbox.
@@ -412,7 +417,7 @@ impl HookRunner {
     fn file_owner(&self) -> String {
         // The driver has given the data directory to the container's user, who may have no account on the host.
         let data = self
-            .is_in_container
+            .has_container_user
             .then(|| fs::metadata(self.paths.data()).ok())
             .flatten();
         match data.filter(|_| rustix::process::geteuid().is_root()) {

@@ -43,6 +43,8 @@ pub struct Peer {
     /// The first port, or 0 if there is none.
     pub port: u16,
     pub ports: BTreeMap<String, u16>,
+    /// Whether it has a certificate from the CA of the namespace's workloads.
+    pub tls: bool,
 }
 
 /// Splits `host:port`, and removes the brackets of an IPv6 address.
@@ -116,7 +118,7 @@ impl Topology {
         variables
     }
 
-    /// Returns `PREFIX_HOST`, `PREFIX_PORT`, `PREFIX_PORT_NAME` and `PREFIX_NAME`. Without a peer they are
+    /// Returns `PREFIX_HOST`, `PREFIX_PORT`, `PREFIX_PORT_NAME`, `PREFIX_NAME` and `PREFIX_TLS`. Without a peer they are
     /// empty rather than undefined, so that references to them are still expanded.
     pub fn peer_variables(&self, prefix: &str, peer: Option<&Peer>) -> Environment {
         let mut variables = Environment::new();
@@ -126,6 +128,7 @@ impl Topology {
         set("HOST", peer.map(|peer| peer.host.clone()));
         set("PORT", peer.map(|peer| peer.port.to_string()));
         set("NAME", peer.map(|peer| peer.name.clone()));
+        set("TLS", peer.filter(|peer| peer.tls).map(|_| "true".to_owned()));
         let names = self.instance.ports.keys();
         for name in names.chain(peer.iter().flat_map(|peer| peer.ports.keys())) {
             let port = peer.and_then(|peer| peer.ports.get(name));
@@ -157,6 +160,7 @@ impl Peer {
             id: view.instance,
             name: format!("{}-{}-{}", group.component, group.shard, view.ordinal),
             ordinal: view.ordinal,
+            tls: view.tls,
             ..Peer::default()
         };
         for (name, address) in &view.addresses {
@@ -194,6 +198,7 @@ pub mod tests {
         PeerView {
             instance,
             ordinal: instance as u32 - 1,
+            tls: false,
             addresses: [address("sql", 5000), address("admin-ui", 6000)].into(),
         }
     }

@@ -27,7 +27,7 @@ pub struct MemberOptions {
     pub address: String,
     /// A name for people. Default: the address.
     pub name: String,
-    /// Serves callers over TLS, with this certificate. Default: plaintext.
+    /// Serves callers over TLS, with this certificate. Default: one that it generates, if `client` uses TLS.
     pub tls: Option<Tls>,
     /// The time after which a handler counts as failed. Default: 30 s.
     pub handler_timeout: Duration,
@@ -98,7 +98,7 @@ impl MemberOptions {
     /// | `HOLDFAST_ADDRESS` | The host name or IP address that callers use | `127.0.0.1` |
     /// | `PORT_ENTITIES` | The port, on all interfaces unless the address is a loopback one | A free one |
     /// | `HOLDFAST_NAME` | The member's name | `SERVICE-INSTANCE` under an agent, or else the address |
-    /// | `HOLDFAST_ENTITY_CERT`, `HOLDFAST_ENTITY_KEY` | PEM files with which it serves callers over TLS | Plaintext |
+    /// | `HOLDFAST_ENTITY_CERT`, `HOLDFAST_ENTITY_KEY` | PEM files with which it serves callers over TLS | See [`MemberOptions::tls`] |
     ///
     /// # Errors
     ///

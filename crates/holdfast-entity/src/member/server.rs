@@ -1,6 +1,7 @@
 //! The service `EntityOwner`: accepts callers' connections, and admits their calls. The same port serves the metrics.
 
 use super::metrics;
+use super::security::{Accepted, Security};
 use super::table::Call;
 use super::{Incoming, Runtime, not_owner, stopping};
 use crate::error::{Outcome, to_response};
@@ -12,7 +13,6 @@ use crate::{Error, ErrorKind, check_call, trace};
 use futures::future::{BoxFuture, Either, ok, poll_fn};
 use futures::{FutureExt, StreamExt};
 use holdfast_client::Transport;
-use holdfast_tls::{ClientAuth, HTTP2, Tls};
 use hyper::http;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -41,7 +41,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn serve(
     runtime: Arc<Runtime>,
     mut incoming: Incoming,
-    tls: Option<Tls>,
+    security: Arc<Security>,
     closing: CancellationToken,
 ) {
     let service = EntityOwnerServer::new(Server {
@@ -55,7 +55,7 @@ pub(super) async fn serve(
             runtime.clone(),
             service.clone(),
             stream,
-            tls.clone(),
+            security.clone(),
             closing.clone(),
         ));
     }
@@ -66,23 +66,16 @@ pub(super) async fn serve(
 async fn serve_connection(
     runtime: Arc<Runtime>,
     service: EntityOwnerServer<Server>,
-    mut stream: Box<dyn Transport>,
-    tls: Option<Tls>,
+    stream: Box<dyn Transport>,
+    security: Arc<Security>,
     closing: CancellationToken,
 ) {
-    if let Some(tls) = tls {
-        match timeout(
-            HANDSHAKE_TIMEOUT,
-            tls.accept(stream, ClientAuth::None, &[HTTP2, b"http/1.1"]),
-        )
-        .await
-        {
-            Ok(Ok(secured)) => stream = Box::new(secured),
-            Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake with a caller failed"),
-            Err(_) => return,
-        }
+    let accepting = timeout(HANDSHAKE_TIMEOUT, security.accept(stream));
+    match closing.run_until_cancelled(accepting).await {
+        Some(Ok(Ok(accepted))) => serve_http(runtime, service, accepted, closing).await,
+        Some(Ok(Err(error))) => tracing::debug!(%error, "TLS handshake with a caller failed"),
+        Some(Err(_)) | None => {}
     }
-    serve_http(runtime, service, stream, closing).await;
 }
 
 /// Serves calls over HTTP/2, and the metrics over either version. It is no `async fn`, because the compiler cannot prove
@@ -90,12 +83,22 @@ async fn serve_connection(
 fn serve_http(
     runtime: Arc<Runtime>,
     service: EntityOwnerServer<Server>,
-    stream: Box<dyn Transport>,
+    accepted: Accepted,
     closing: CancellationToken,
 ) -> BoxFuture<'static, ()> {
+    let Accepted {
+        stream,
+        may_read_metrics,
+    } = accepted;
     let route = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         if request.uri().path() != "/metrics" {
             return Either::Left(service.clone().call(request));
+        }
+        if !may_read_metrics {
+            let text = "the metrics need TLS and a client certificate from the cluster's CA\n";
+            let mut response = http::Response::new(Body::new(text.to_owned()));
+            *response.status_mut() = http::StatusCode::UNAUTHORIZED;
+            return Either::Right(ok(response));
         }
         let mut response = http::Response::new(Body::new(runtime.metrics.render(runtime.shared.stats())));
         response.headers_mut().insert(

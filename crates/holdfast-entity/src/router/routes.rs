@@ -39,11 +39,23 @@ impl Owner {
     }
 
     async fn dial(&self, options: &RouterOptions) -> Result<Channel, Error> {
-        let address = &self.member.address;
-        let system_roots = || Tls::load(TlsFiles::default());
-        let tls = address
-            .starts_with("https://")
-            .then(|| options.tls.clone().map_or_else(system_roots, Ok));
+        let v1::ApplicationMember {
+            address, fingerprint, ..
+        } = &self.member;
+        let (address, tls) = if !fingerprint.is_empty() {
+            (
+                address.replacen("http://", "https://", 1),
+                Some(Tls::pinned(fingerprint)),
+            )
+        } else if address.starts_with("https://") {
+            let system_roots = || Tls::load(TlsFiles::default());
+            (
+                address.clone(),
+                Some(options.tls.clone().map_or_else(system_roots, Ok)),
+            )
+        } else {
+            (address.clone(), None)
+        };
         let tls = tls
             .transpose()
             .map_err(|error| Error::new(ErrorKind::Denied, error.to_string()))?;
@@ -51,7 +63,7 @@ impl Owner {
             env: options.dialer.clone(),
             ..Options::default()
         };
-        Ok(connect_member(address, options, tls).await?)
+        Ok(connect_member(&address, options, tls).await?)
     }
 
     /// Sends one request. After an error, its outcome is unknown and the next request opens a new connection.
@@ -89,10 +101,9 @@ impl Routes {
     fn new(response: v1::EntityRoutes, previous: &Routes) -> Routes {
         let application = response.application.unwrap_or_default();
         let members = application.members.into_iter().map(|member| {
-            let known = previous
-                .members
-                .get(&member.id)
-                .filter(|known| known.member.address == member.address);
+            let known = previous.members.get(&member.id).filter(|known| {
+                (&known.member.address, &known.member.fingerprint) == (&member.address, &member.fingerprint)
+            });
             let link = known.map(|known| known.link.clone()).unwrap_or_default();
             (member.id, Owner { member, link })
         });

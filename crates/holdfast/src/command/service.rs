@@ -109,6 +109,17 @@ Examples:
 
 Positions and lag are in the unit of the role probe, usually bytes of the replication log.")]
     Topology(groups::Selection),
+    /// Print the CA with which clients verify a service's instances
+    #[command(after_help = "\
+Examples:
+  holdfast service ca cache > ca.crt
+  holdfast service ca cache | holdfast secret set cache-ca    for another service
+
+All services of a namespace have the same CA. Their certificates are valid for NAME.NAMESPACE.holdfast.")]
+    Ca {
+        /// The service, as NAME or NAMESPACE/NAME
+        service: ServiceName,
+    },
     /// Explain why instances are on their hosts, or why they are pending
     Explain(explain::Explain),
     /// List a service's retained versions and the fields that each one changed
@@ -250,6 +261,7 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Get { service, version } => return show::get(&session, &service, version).await,
         Service::List { namespace } => return show::list(&session, namespace.as_deref()).await,
         Service::Describe { service } => return show::describe(&session, &service).await,
+        Service::Ca { service } => return show::ca(&session, &service).await,
         Service::History { service } => return show::history(&session, &service).await,
         Service::Diff { service, from, to } => return show::diff(&session, &service, from, to).await,
         Service::Watch { service } => return watch::run(&session, &service).await,

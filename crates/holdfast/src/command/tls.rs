@@ -248,7 +248,7 @@ fn renewed(args: &Issue, kind: Kind) -> Result<Certificate> {
     let is_in = |group: &str| old.organizations.iter().any(|name| name == group);
     let is_same_kind = match kind {
         Kind::Controller => !old.hosts.is_empty(),
-        Kind::Server => !old.hosts.is_empty() && !is_in(pki::CONTROLLERS),
+        Kind::Server | Kind::Workload => !old.hosts.is_empty() && !is_in(pki::CONTROLLERS),
         Kind::Agent => old.hosts.is_empty() && is_in(pki::AGENTS),
         Kind::User => {
             old.hosts.is_empty()

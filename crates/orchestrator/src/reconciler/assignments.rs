@@ -8,13 +8,19 @@ use planner::services::{Assignment, GroupAssignment, assignment, erased_director
 use proto::v1;
 use service_machine::group::{BACKUP_OPERATION, RolePhase, Tail, Task};
 use service_machine::policy::KUBERNETES_DRIVER;
+use service_machine::secret::SecretRef;
+use service_machine::spec::Launch;
 use service_machine::workload::{Election, hook};
 use service_machine::{Group, GroupId, InstanceState, ServiceRecords, Spec};
+use types::workload_tls::{CA_SECRET, IDENTITY_SECRET};
 
 use super::hosts::{Hosts, wire_action};
 use super::residents::Residents;
 use super::wire::transcode;
 use crate::service_name;
+
+/// The variable with an instance's `Launch::tls`.
+const TLS_VARIABLE: &str = "HOLDFAST_TLS";
 
 /// The hosts whose assignments have changed. `Some` has the groups, if the change is limited to their orders and views.
 pub(super) type ChangedHosts = BTreeMap<u64, Option<BTreeSet<GroupId>>>;
@@ -237,6 +243,13 @@ fn order(
     if launch.resolved_image.is_some() {
         launch.to_mut().settings = launch.pinned_settings();
     }
+    if !launch.tls.is_empty() {
+        launch.to_mut().secrets = assigned_references(&launch);
+        launch
+            .to_mut()
+            .environment
+            .insert(TLS_VARIABLE.to_owned(), spec.launch.tls.clone());
+    }
     v1::Order {
         run: instance.run,
         instance: instance.id,
@@ -282,6 +295,25 @@ fn order(
             String::new()
         },
     }
+}
+
+/// The secrets of a launch, and with TLS the files of its certificate, which an agent treats like secrets that are reloaded.
+pub(crate) fn assigned_references(launch: &Launch) -> Vec<SecretRef> {
+    let mut references = launch.secrets.clone();
+    if !launch.tls.is_empty() {
+        let files = [
+            ("HOLDFAST_TLS_IDENTITY", IDENTITY_SECRET),
+            ("HOLDFAST_TLS_CA", CA_SECRET),
+        ];
+        references.extend(files.map(|(variable, name)| SecretRef {
+            variable: variable.to_owned(),
+            name: name.to_owned(),
+            file: true,
+            reload: true,
+            ..SecretRef::default()
+        }));
+    }
+    references
 }
 
 fn first_port(spec: &Spec) -> String {
@@ -385,12 +417,15 @@ fn hook_task(
 fn candidate(spec: &Spec, ordinal: u32) -> v1::CandidateVersion {
     let launch = spec.launch_for(ordinal);
     let files = spec.files.iter();
+    // It is set even if empty, because the hook also has the variables of the running version.
+    let mut environment = launch.environment.clone();
+    environment.insert(TLS_VARIABLE.to_owned(), launch.tls.clone());
     v1::CandidateVersion {
         hook: spec.hooks.get(hook::VALIDATE).map(transcode),
         files: files
             .map(|(name, file)| (name.clone(), transcode(file)))
             .collect(),
-        environment: launch.environment.clone(),
+        environment,
         secret_variables: launch
             .secrets
             .iter()
@@ -409,6 +444,9 @@ fn view(records: &ServiceRecords, group: &Group) -> v1::GroupView {
             instance: instance.id,
             ordinal: instance.ordinal,
             addresses: instance.addresses.clone(),
+            tls: records
+                .part(instance.version, &instance.component)
+                .is_some_and(|part| !part.launch.tls.is_empty()),
         })
         .collect();
     peers.sort_by_key(|peer| (peer.ordinal, peer.instance));

@@ -40,9 +40,12 @@ pub(super) async fn apply(
     service.check_routes(namespace, &request.name, &spec).await?;
     service.check_allowances(namespace, &spec).await?;
     let desired: Option<Spec> = before.map(transcode);
-    let mut warnings = service
-        .resolve_images(namespace, &mut spec, desired.as_ref())
-        .await;
+    let mut warnings = Vec::from_iter(service.decide_tls(&mut spec, desired.as_ref())?);
+    warnings.extend(
+        service
+            .resolve_images(namespace, &mut spec, desired.as_ref())
+            .await,
+    );
     spec.protect_members(&written, desired.as_ref());
     warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));
     let api_spec: v1::Spec = transcode(&spec);

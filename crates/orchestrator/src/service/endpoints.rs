@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use machine::Query;
 use machine::command::KeyValue;
 use machine::outcome::Empty;
@@ -49,7 +49,11 @@ pub(super) async fn watch(
     let changes = view::changes(core, &service.hub, &space, range, first.revision);
     let changes = changes.map(move |kvs| change(id, kvs?));
     let first = futures::stream::once(std::future::ready(Ok(first)));
-    let all = first.chain(changes);
+    let service = service.clone();
+    let all = first.chain(changes).and_then(move |change| {
+        let (service, space) = (service.clone(), space.clone());
+        async move { service.with_trust(&space, change).await }
+    });
     if request.include_unknown {
         return Ok(Box::pin(all));
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use auth::Denial;
 use auth::records::SecretVersion;
 use auth::secrets::{SecretId, Vault};
+use auth::workloads::AUTHORITY_SECRET;
 use futures::{StreamExt, TryStreamExt};
 use machine::outcome::RefusalKind;
 use node::rpc::RpcResult;
@@ -15,10 +16,13 @@ use node::{KeySpace, ServerError, request};
 use proto::v1;
 use service_machine::command::{Apply, Rollback};
 use service_machine::secret::SecretRef;
+use service_machine::workload::PRIMARY;
 use service_machine::{Change, Family, Instance, ServiceRecords, Spec, Version};
 use tonic::{Request, Response, Status};
+use types::workload_tls::{CA_SECRET, IDENTITY_SECRET};
 
 use super::{Service, namespace_or_default, refused, view};
+use crate::reconciler::assignments::assigned_references;
 use crate::reconciler::wire::transcode;
 use crate::service_name;
 
@@ -138,9 +142,16 @@ impl Service {
                 .version
                 .max(proven.map_or(current.version, |proven| proven.version));
         }
-        // Only a rollback is refused for leading to before an upgrade of the data.
+        // Only a rollback is refused for leading to before an upgrade of the data, or to before TLS.
         let precedes_upgrade = records.groups.values().any(|group| version < group.upgraded_by);
-        if spec == stored.spec || version == records.service.version || precedes_upgrade {
+        let primaries = records
+            .instances
+            .iter()
+            .filter(|instance| instance.role == PRIMARY);
+        let running = primaries.filter_map(|primary| Some(&records.version(primary.version)?.spec));
+        let mut current = running.chain(records.stable_spec());
+        let precedes_tls = current.any(|current| current.loses_tls_in(&spec).is_some());
+        if spec == stored.spec || version == records.service.version || precedes_upgrade || precedes_tls {
             return Ok(rollback);
         }
         Ok(Change::Apply(Box::new(Apply {
@@ -193,7 +204,7 @@ impl Service {
         };
         let references = |spec: Option<v1::Spec>| {
             let spec: Spec = transcode(&spec?);
-            Some(spec.part(&instance.component)?.launch.secrets.clone())
+            Some(assigned_references(&spec.part(&instance.component)?.launch))
         };
         if request.prefetch {
             let next = references(view::read_spec(core, &space, request.version).await?);
@@ -253,7 +264,10 @@ impl v1::secrets_server::Secrets for Service {
         let namespace = namespace_or_default(&request.get_ref().namespace);
         let id = self.namespace_id(namespace).await?;
         let policy = self.store.sync().await?;
-        let own = policy.secrets.iter().filter(|((owner, _), _)| *owner == id);
+        let own = policy
+            .secrets
+            .iter()
+            .filter(|((owner, name), _)| *owner == id && name != AUTHORITY_SECRET);
         let secrets = own.filter_map(|((_, name), secret)| {
             Some(describe(namespace, name, secret.versions.last()?.clone()))
         });
@@ -329,10 +343,14 @@ impl v1::secrets_server::Secrets for Service {
         let mut values = BTreeMap::new();
         let vault = Vault::load(&self.store).await.map_err(await_key)?;
         for secret in references {
-            let value = vault
-                .open(SecretId(namespace, &secret.name), secret.version)
-                .map_err(await_key)?;
-            values.insert(secret.name, value);
+            match secret.name.as_str() {
+                IDENTITY_SECRET => values.extend(self.issue_certificate(&request).await.map_err(await_key)?),
+                CA_SECRET => {}
+                name => {
+                    let value = vault.open(SecretId(namespace, name), secret.version);
+                    values.insert(secret.name, value.map_err(await_key)?);
+                }
+            }
         }
         Ok(Response::new(v1::ResolveSecretsResponse { values }))
     }

@@ -1,6 +1,6 @@
 //! Commands for the groups of a service with components. A step reads and writes only the groups that it changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Edit, allocated, require_found};
 use crate::command::Switchover;
@@ -199,7 +199,36 @@ impl Edit<'_, '_> {
 
     /// Rejects the return to a version from before an upgrade of the data.
     pub(super) fn check_return(&self, version: u64) -> Result<(), CommandError> {
-        self.check_not_upgraded(|group| version < group.upgraded_by)
+        self.check_not_upgraded(|group| version < group.upgraded_by)?;
+        self.check_keeps_tls(version)
+    }
+
+    /// Fails if a version lacks the TLS of the last good one, or of a primary, which its members could not follow. Until then,
+    /// an update that turns TLS on can be taken back.
+    pub(super) fn check_keeps_tls(&self, version: u64) -> Result<(), CommandError> {
+        let view = &self.context.overlay;
+        let Some(target) = read::version(view, self.space, version)? else {
+            return Ok(());
+        };
+        let instances = read::instances(view, self.space)?;
+        let primaries = instances
+            .iter()
+            .filter(|instance| instance.role == crate::workload::PRIMARY);
+        let mut running: BTreeSet<u64> = primaries.map(|primary| primary.version).collect();
+        running.insert(self.service.status.last_good);
+        for number in running {
+            let running = read::version(view, self.space, number)?;
+            if let Some(component) = running
+                .as_ref()
+                .and_then(|old| old.spec.loses_tls_in(&target.spec))
+            {
+                let text = format!(
+                    "version {version} runs component {component} without TLS, which it now requires; apply a file instead"
+                );
+                return Err(refusal(RefusalKind::Stale, text).into());
+            }
+        }
+        Ok(())
     }
 
     fn check_not_upgraded(&self, is_newer: impl Fn(&Group) -> bool) -> Result<(), CommandError> {

@@ -40,4 +40,7 @@ pub struct Endpoint {
     /// See [`super::Instance::presumed_ready`].
     #[prost(bool, tag = "13")]
     pub unknown: bool,
+    /// See [`crate::spec::Launch::tls`].
+    #[prost(string, tag = "14")]
+    pub tls: String,
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use types::limits;
+use types::workload_tls;
 
 use super::ValidationErrors;
 use crate::spec::{Launch, Mode, ProbeAction, Spec};
@@ -36,6 +37,7 @@ impl Spec {
         errors.require(self.files.is_empty(), "files", text);
         errors.require(self.archive.is_none(), "archive", text);
         errors.require(self.data_version == 0, "data_version", text);
+        errors.require(self.launch.tls.is_empty(), "tls", text);
         errors.require(
             self.restore_to_wall_ms == 0 || !self.restore_from.is_empty(),
             "restore_to",
@@ -168,6 +170,15 @@ impl Spec {
             "instances",
             "must be a fixed number in a component",
         );
+        match spec.launch.tls.as_str() {
+            "" | workload_tls::OFF | workload_tls::UNSUPPORTED => {}
+            protocol if workload_tls::PROTOCOLS.contains(&protocol) => errors.require(
+                spec.hooks.contains_key(hook::RECONFIGURE),
+                "tls",
+                "requires a `reconfigure` hook, which loads a renewed certificate",
+            ),
+            _ => errors.require(false, "tls", "must be postgres, mysql, redis, unsupported or off"),
+        }
         for (field, names) in [("after", &component.after), ("discover", &component.discover)] {
             for name in names.iter().filter(|name| self.component(name).is_none()) {
                 errors.require(false, field, format!("there is no component {name:?}"));

@@ -49,6 +49,7 @@ impl File {
             }),
             stop_signal: stop_signal.unwrap_or_default(),
             user: self.user.take().unwrap_or_default(),
+            tls: self.tls.take().unwrap_or_default(),
             limits: limits.map(|(cpu_milli, memory_bytes)| v1::ResourceLimits {
                 cpu_milli,
                 memory_bytes,
@@ -100,6 +101,7 @@ impl File {
             stop_grace: time(launch.stop_grace_ms),
             stop_signal: some(launch.stop_signal),
             user: some(launch.user),
+            tls: some(launch.tls),
             setup: some(setup.command),
             setup_timeout: time(setup.timeout_ms),
             artifacts: some(launch.artifacts.into_iter().map(Into::into).collect()),

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
+use types::workload_tls::OFF;
 
 use super::{Kind, Parameter, Recipe, included};
 use crate::FieldError;
@@ -163,6 +164,12 @@ fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(
         .keys()
         .filter_map(|key| Some((key, take(own, key)?)))
         .collect();
+    let has_own_certificate = values.keys().any(|key| parameters[*key].replaces_tls);
+    if has_own_certificate || own.get("tls").and_then(Node::text) == Some(OFF) {
+        for (_, component) in &mut components {
+            set(component, &["tls"], text(OFF));
+        }
+    }
     let mut script = String::new();
     for (key, parameter) in parameters {
         let invalid = |text: String| FieldError::new(key, text);

@@ -55,6 +55,7 @@ spec:
                 version: { type: integer, format: int64, description: The service's desired version. }
                 health: { type: string }
                 ready: { type: string, description: The ready and the desired instances. }
+                ca: { type: string, description: The CA with which clients verify the instances. }
                 conditions:
                   type: array
                   x-kubernetes-list-type: map

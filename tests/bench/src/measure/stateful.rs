@@ -95,6 +95,27 @@ const DATABASE_ROWS: [(&str, Figure); 8] = {
     ]
 };
 
+const ENCRYPTION_NOTE: &str = "\
+A cluster with TLS runs each recipe twice on three agents: with its defaults, and with `tls = \"off\"`. The two take turns \
+under a load through `holdfast lb`. `pgbench` runs eight clients at scale 10 for 10 s, and negotiates TLS itself. \
+`redis-benchmark` uses 50 plaintext connections, which the load balancer encrypts. Command: `make bench ONLY=encryption`, \
+as root.";
+
+#[rustfmt::skip]
+const ENCRYPTION_ROWS: [(&str, Figure); 8] = {
+    use Figure::{Median, Ratio};
+    [
+        ("`pgbench`, TPC-B, encrypted", Median("encrypted tpcb-like", "/s")),
+        ("`pgbench`, TPC-B, relative to plaintext", Ratio("encrypted tpcb-like", "plaintext tpcb-like")),
+        ("`pgbench`, selects, encrypted", Median("encrypted select-only", "/s")),
+        ("`pgbench`, selects, relative to plaintext", Ratio("encrypted select-only", "plaintext select-only")),
+        ("Redis `SET`, encrypted", Median("encrypted SET", "/s")),
+        ("Redis `SET`, relative to plaintext", Ratio("encrypted SET", "plaintext SET")),
+        ("Redis `GET`, encrypted", Median("encrypted GET", "/s")),
+        ("Redis `GET`, relative to plaintext", Ratio("encrypted GET", "plaintext GET")),
+    ]
+};
+
 /// Runs the measurements and builds their table.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     Ok(Section {
@@ -116,6 +137,15 @@ pub async fn run_databases(options: &Options) -> anyhow::Result<Section> {
         title: "Databases in use".to_string(),
         note: DATABASES_NOTE.to_string(),
         rows: measure(options, &parts, DATABASE_ROWS).await?,
+    })
+}
+
+/// Like [`run`], for the cost of the databases' TLS.
+pub async fn run_encryption(options: &Options) -> anyhow::Result<Section> {
+    Ok(Section {
+        title: "Encrypted databases".to_string(),
+        note: ENCRYPTION_NOTE.to_string(),
+        rows: measure(options, &["--only=encryption"], ENCRYPTION_ROWS).await?,
     })
 }
 

@@ -87,4 +87,5 @@ mod tls;
 mod traces;
 mod volumes;
 mod watch;
+mod workload_tls;
 mod zones;

@@ -114,6 +114,7 @@ async fn check_isolation(cluster: &Cluster, other: &Client, view: &v1::ServiceVi
         version,
         host: host.into(),
         prefetch: false,
+        address: String::new(),
     };
     let values = own.resolve_secrets(request("host-1", 2)).await?;
     assert_eq!(values.keys().collect::<Vec<_>>(), ["key", "password"]);

@@ -105,6 +105,7 @@ impl Setups {
             version: next.version,
             host: self.host.config.name.clone(),
             prefetch: true,
+            address: String::new(),
         })
     }
 

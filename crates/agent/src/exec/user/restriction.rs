@@ -6,12 +6,13 @@
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use nix::unistd;
+use proto::v1::Launch;
 
-use super::{User, resolve};
+use super::{InstanceUser, User, resolve};
 
 /// These can read a controller's or the agent's keys.
 const PRIVILEGED_USERS: [&str; 4] = ["root", "holdfast", "holdfast-agent", "holdfast-lb"];
@@ -34,9 +35,9 @@ static RESTRICTION: OnceLock<UserRestriction> = OnceLock::new();
 /// The users that instances may run as.
 #[derive(Debug)]
 pub struct UserRestriction {
-    /// The user of a service that names none.
+    /// The user of a service in the namespace `default` that names none.
     pub default: String,
-    /// Privileged users that a service may name nevertheless. `root` allows all.
+    /// Users that any service may name, even privileged ones. `root` allows all.
     pub allowed: Vec<String>,
 }
 
@@ -50,13 +51,19 @@ impl UserRestriction {
         super::lookup(&default).map(drop)
     }
 
-    fn allows_root(&self) -> bool {
+    pub(super) fn allows_root(&self) -> bool {
         self.allowed.iter().any(|name| name == "root")
     }
 
+    /// Whether it allows this user by name.
+    pub(super) fn names(&self, user: &User) -> bool {
+        self.allowed
+            .iter()
+            .any(|name| resolve(name).is_ok_and(|named| named == *user))
+    }
+
     fn check(&self, user: &User) -> Result<(), String> {
-        let is_named = |name: &str| resolve(name).is_ok_and(|named| named == *user);
-        if self.allows_root() || self.allowed.iter().any(|name| is_named(name)) {
+        if self.allows_root() || self.names(user) {
             return Ok(());
         }
         let has_uid = |name: &&str| resolve(name).is_ok_and(|other| other.uid == user.uid);
@@ -79,6 +86,14 @@ pub fn or_default(text: &str) -> &str {
     match RESTRICTION.get() {
         Some(restriction) if text.is_empty() => &restriction.default,
         _ => text,
+    }
+}
+
+/// Returns the user of an instance that runs on the host. See [`InstanceUser::choose`].
+pub fn of_instance(namespace: &str, launch: &Launch, directories: &[&Path]) -> InstanceUser {
+    match RESTRICTION.get() {
+        Some(restriction) => InstanceUser::choose(restriction, namespace, launch, directories),
+        None => InstanceUser::Host(launch.user.clone()),
     }
 }
 

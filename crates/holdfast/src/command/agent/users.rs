@@ -8,11 +8,12 @@ const ROOT: &str = "root";
 
 #[derive(clap::Args, Debug)]
 pub struct UserArgs {
-    /// Run services that name no `user` as this one, and refuse privileged users; root allows all. An agent that runs as root
-    /// needs it, unless its cluster is on loopback and has no credentials [default: the agent's user]
+    /// Run services that name no `user` as this one, give namespaces other than `default` users of their own, and refuse
+    /// privileged users; root allows all. An agent that runs as root needs it, unless its cluster is on loopback and has no
+    /// credentials [default: the agent's user]
     #[arg(long, env = "HOLDFAST_AGENT_INSTANCE_USER", value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     instance_user: Option<String>,
-    /// A privileged user that services may name nevertheless; root, like --docker, allows all; may be repeated
+    /// A user that services of any namespace may name, even a privileged one; root, like --docker, allows all; may be repeated
     #[arg(long = "allow-user", requires = "instance_user", value_name = "USER")]
     allowed_users: Vec<String>,
 }

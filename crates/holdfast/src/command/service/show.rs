@@ -1,4 +1,4 @@
-//! Read-only service commands: list, get, describe, history and diff.
+//! Read-only service commands: list, get, describe, ca, history and diff.
 
 use super::super::{Session, now_ms};
 use super::display::{missing, or_dash};
@@ -207,6 +207,20 @@ pub async fn history(session: &Session, service: &ServiceName) -> Result {
         versions: view.versions,
     };
     session.output.show(&history, |_| text)
+}
+
+/// Prints the CA of a service's instances.
+pub async fn ca(session: &Session, service: &ServiceName) -> Result {
+    let ca = find(session, service).await?.tls_ca;
+    if ca.is_empty() {
+        return Err(Failure::failed(format!(
+            "no instance of service {service} has a certificate from the cluster"
+        ))
+        .with_hint("a recipe's instances get one when they start, if the cluster has TLS"));
+    }
+    session
+        .output
+        .show(&serde_json::json!({ "ca": ca }), |_| ca.trim_end().to_owned())
 }
 
 fn versions(output: &Output, view: &v1::ServiceView) -> String {

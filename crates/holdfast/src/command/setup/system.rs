@@ -75,17 +75,7 @@ pub fn user(name: &str) -> Result<User> {
 }
 
 pub fn create_user(name: &str) -> Result {
-    if user(name).is_ok() {
-        return Ok(());
-    }
-    let flags = [
-        "--system",
-        "--user-group",
-        "--no-create-home",
-        "--home-dir=/nonexistent",
-        "--shell=/usr/sbin/nologin",
-    ];
-    run(command("useradd").args(flags).arg(name))
+    agent::create_account(name, "Holdfast").map_err(Failure::failed)
 }
 
 fn hand_over(file: &File, mode: u32, owner: &User) -> io::Result<()> {

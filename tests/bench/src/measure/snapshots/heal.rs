@@ -9,15 +9,19 @@ use holdfast_client::{PartitionId, v1};
 use tokio::time::{Instant, sleep};
 use types::limits::REPLACE_AFTER_MIN_MS;
 
+use super::permits::of_size;
 use super::rebuild::{REBUILD_WAIT, prepare, rebuild};
 use super::replica::{NODES_WITH_SPARE, PARTITIONS};
-use crate::measure::{median, partitions};
+use crate::measure::{median, partitions, write_keys};
 use crate::report::{Section, medians, row};
 use crate::system::{NODES, Setup, System};
 use crate::{Options, process, progress};
 
 /// By then the cluster may give up on a dead node at once, so that its wait is not measured.
 const DEAD_FOR: Duration = Duration::from_millis(2 * REPLACE_AFTER_MIN_MS);
+
+/// Time for the last writes to reach the slowest replica.
+const REPLICATED: Duration = Duration::from_millis(500);
 
 /// What happens to the killed controller.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +60,11 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
 async fn measure(options: &Options, size_mb: u64, fate: Fate) -> anyhow::Result<f64> {
     progress(format!("heal: {size_mb} MB, {fate:?}"));
     let mut system = System::start_holdfast(options, &Setup::new(NODES_WITH_SPARE, PARTITIONS)).await?;
-    let (partition, victim) = prepare(&system, size_mb).await?;
+    let (large, victim) = prepare(&system, size_mb).await?;
+    let partition = large.partition;
+    // An idle node has flushed its log, which leaves no record to damage.
+    write_keys(&system, &[large], of_size(1)).await?;
+    sleep(REPLICATED).await;
     let index = victim as usize - 1;
     system.endpoints.remove(index);
     let before = replicas(&system, partition).await?;

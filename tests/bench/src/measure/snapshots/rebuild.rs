@@ -14,7 +14,7 @@ use types::limits::REPLACE_AFTER_MIN_MS;
 use super::permits::of_size;
 use super::replica::{NODES_WITH_SPARE, PARTITIONS, SETTLE, partition_of};
 use super::{ClientImpact, client_of, half_peak, namespace_per_partition, unschedule};
-use crate::measure::{SETUP_WAIT, median, partitions, write_keys};
+use crate::measure::{Namespace, SETUP_WAIT, median, partitions, write_keys};
 use crate::process::{self, Signal};
 use crate::report::Section;
 use crate::system::{NODES, Setup, System};
@@ -37,7 +37,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
         process::signal(system.pids[index], Signal::KILL)?;
         system.endpoints.remove(index);
         let rate = half_peak(&system).await?;
-        let rebuilt = rebuild(&system, large, victim);
+        let rebuilt = rebuild(&system, large.partition, victim);
         let (_, impact) = ClientImpact::measure(&system, rate, &rounds, rebuilt, async { Ok(()) }).await?;
         rounds.push(impact);
         rates.push(rate);
@@ -62,8 +62,8 @@ async fn holders(system: &System, partition: PartitionId) -> anyhow::Result<Vec<
     Ok(replicas.iter().map(|replica| replica.node).collect())
 }
 
-/// Fills a partition. Returns it, and a node that has a replica of it but none of the clients' partition.
-pub(super) async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(PartitionId, u64)> {
+/// Fills a partition. Returns its namespace, and a node that has a replica of it but none of the clients' partition.
+pub(super) async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(Namespace, u64)> {
     unschedule(system).await?;
     let cluster = client_of(system)?;
     cluster.set_frozen(true).await?;
@@ -92,7 +92,7 @@ pub(super) async fn prepare(system: &System, size_mb: u64) -> anyhow::Result<(Pa
     }
     write_keys(system, std::slice::from_ref(large), of_size(size_mb)).await?;
     sleep(SETTLE).await;
-    Ok((large.partition, victim))
+    Ok((large.clone(), victim))
 }
 
 /// Lets the cluster give up on the victim, and waits until its replica has left, which the new one must have caught up for.

@@ -112,7 +112,11 @@ pub async fn run(session: &Session, args: Args) -> Result {
     };
     let created = session.call(cluster.apply_service(request)).await;
     let hint = format!("create it: holdfast namespace create {}", service.namespace);
-    let version = created.map_err(|error| missing(error, hint))?.version;
+    let created = created.map_err(|error| missing(error, hint))?;
+    for warning in &created.warnings {
+        eprintln!("warning: service {service}: {warning}");
+    }
+    let version = created.version;
     // Any version will do, because a secret that rotates during the restore adds one.
     let text = match args.wait.end(session, service, Goal::default()).await? {
         Some(end) => format!("service {service} was restored from {} and {end}", backup.name),
