@@ -135,10 +135,10 @@ PARTS = {
     "mariadb": Part("recipes.test_mariadb"),
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
     "recipe-upgrades": Part("recipes.test_released"),
-    "encryption": Part("encryption", reads="recipes/*/* examples/recipes/*"),
     "failover": Part("failover", reads="jepsen/run-failover tests/integration/failover/*"),
-    # It builds the previous release, which `kubernetes` needs too.
+    # It builds the previous release, which `encryption` and `kubernetes` need too.
     "upgrade": Part("upgrade", reads="tests/compat/upgrade.py tests/released-client/*"),
+    "encryption": Part("encryption"),
     "kubernetes": Part("kubernetes"),
     "drivers": Part("drivers", reads="docs/guides/containers.md"),
     "systemd": Part("systemd"),

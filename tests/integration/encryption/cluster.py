@@ -10,12 +10,31 @@ import threading
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.compat.harness import output
+from tests.compat.harness import Sandbox, output
 from tests.integration.recipes.deployment import Deployment, RecipeTest
 
 PROGRAMS = ["ip", "useradd", "openssl", "psql", "pgbouncer", "mariadbd", "redis-server"]
-ETH_P_IP = 0x0800
+TLS_FLAGS = [
+    "--set=tls.ca=tls/ca.crt",
+    "--set=tls.cert=tls/node.crt",
+    "--set=tls.key=tls/node.key",
+    "--set=auth.max_staleness_ms=60000",
+]
+ETH_P_ALL, ETH_P_IP = 0x0003, 0x0800
 SO_RCVBUFFORCE = 33
+
+
+def credentials(sandbox: Sandbox, name: str) -> dict[str, Path]:
+    tls = sandbox.dir / "tls"
+    return {"cacert": tls / "ca.crt", "cert": tls / f"{name}.crt", "key": tls / f"{name}.key"}
+
+
+def create_certificates(sandbox: Sandbox) -> dict[str, str]:
+    """Returns the variables of an administrator."""
+    sandbox.output("tls", "init")
+    sandbox.output("tls", "issue", "controller", "node", "--host", "127.0.0.1")
+    sandbox.output("tls", "issue", "user", "admin", "--admin")
+    return {f"HOLDFAST_{name.upper()}": str(path) for name, path in credentials(sandbox, "admin").items()}
 
 
 class SecureDeployment(Deployment):
@@ -23,34 +42,24 @@ class SecureDeployment(Deployment):
         super().__init__(agents)
         self.settings, self.agent_flags = settings, list(agent_flags)
 
-    def credentials(self, name: str) -> dict[str, Path]:
-        tls = self.dir / "tls"
-        return {"cacert": tls / "ca.crt", "cert": tls / f"{name}.crt", "key": tls / f"{name}.key"}
-
     def start_controllers(self, *arguments: str) -> None:
-        self.sandbox.output("tls", "init")
-        self.sandbox.output("tls", "issue", "controller", "node", "--host", "127.0.0.1")
-        self.sandbox.output("tls", "issue", "user", "admin", "--admin")
-        admin = self.credentials("admin")
-        self.sandbox.environment |= {f"HOLDFAST_{name.upper()}": str(path) for name, path in admin.items()}
-        files = ["tls.ca=tls/ca.crt", "tls.cert=tls/node.crt", "tls.key=tls/node.key"]
-        settings = [*files, "auth.max_staleness_ms=60000", *self.settings]
-        super().start_controllers(*arguments, *(f"--set={setting}" for setting in settings))
+        self.sandbox.environment |= create_certificates(self.sandbox)
+        super().start_controllers(*arguments, *TLS_FLAGS, *(f"--set={setting}" for setting in self.settings))
 
     def start_agent(self, name: str, *arguments: str) -> None:
         self.sandbox.output("tls", "issue", "agent", name)
-        flags = [f"--{flag}={path}" for flag, path in self.credentials(name).items()]
+        flags = [f"--{flag}={path}" for flag, path in credentials(self.sandbox, name).items()]
         super().start_agent(name, *arguments, *flags, *self.agent_flags)
 
 
 class Capture:
-    """Finds texts in all IPv4 packets of the network namespace."""
+    """Finds texts in all IPv4 packets of the network namespace, including those that it bridges."""
 
     def __init__(self, *texts: str) -> None:
         self.texts = [text.encode() for text in texts]
         self.found: set[tuple[str, str, str]] = set()
         self.packets = 0
-        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_IP))
+        self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_ALL))
         self.socket.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 28)
         self.socket.settimeout(0.2)
         self.stopping = threading.Event()
@@ -60,7 +69,10 @@ class Capture:
     def run(self) -> None:
         while not self.stopping.is_set():
             with contextlib.suppress(TimeoutError):
-                packet = self.socket.recv(1 << 16)
+                packet, (device, protocol, kind, *_) = self.socket.recvfrom(1 << 16)
+                # Loopback shows each packet twice.
+                if protocol != ETH_P_IP or (device, kind) == ("lo", socket.PACKET_OUTGOING):
+                    continue
                 ends = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])
                 matches = {(text.decode(), *ends) for text in self.texts if text in packet}
                 self.packets += bool(matches)

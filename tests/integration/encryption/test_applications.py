@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compat.harness import http_get, output, until
-from tests.integration.encryption.cluster import EncryptionTest
+from tests.integration.encryption.cluster import EncryptionTest, credentials
 from tests.integration.recipes.deployment import built_in
 
 TEXT = "a-confidential-argument"
@@ -69,7 +69,7 @@ class EntityTest(EncryptionTest):
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         self.assertEqual([http_get(address, "/metrics", tls)[0] for tls in [None, context]], [401, 401])
-        admin = self.deployment.credentials("admin")
+        admin = credentials(sandbox, "admin")
         context.load_cert_chain(admin["cert"], admin["key"])
         self.assertEqual(http_get(address, "/metrics", context)[0], 200)
 
