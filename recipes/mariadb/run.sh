@@ -86,6 +86,8 @@ write_settings() {
         printf '%s\n' '[mariadbd]' sync_binlog=1 sync_relay_log=1 binlog_format=ROW binlog_expire_logs_seconds=604800 \
             slave_net_timeout=4 skip_name_resolve=1 character_set_server=utf8mb4 "tmpdir=\"$PWD/tmp\""
         printf '%s\n' "$PARAMETER_SETTINGS" | sed '/^$/d; s/["\\]/\\&/g; s/ /="/; s/$/"/'
+        # Any change of this file asks for a restart, which a new certificate needs.
+        [ -z "$PARAMETER_TLS_CERTIFICATE" ] || echo "# with a certificate of its own"
     } >"$1"
     mkdir -p check tmp
     errors=$(mariadbd --defaults-file="$PWD/$1" --basedir="$BASE" --datadir="$PWD/check" --help --verbose 2>&1 >/dev/null) || true
@@ -103,6 +105,11 @@ check_password() {
 validate() {
     [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
     write_settings candidate.cnf
+}
+
+# While the group turns TLS on, a member that has not been updated yet replicates in plaintext.
+requires_tls() {
+    if [ -n "${HOLDFAST_TLS_CA:-}" ] && grep -q . "$HOLDFAST_FILES/plaintext_members"; then echo 0; else echo 1; fi
 }
 
 # Every start is read-only and replicates nothing.
@@ -136,7 +143,8 @@ start() {
         --server-id="$SERVER_ID" --gtid-domain-id="$LOCAL_DOMAIN" --read-only --skip-slave-start --log-bin=bin \
         --relay-log=relay --log-slave-updates --gtid-strict-mode --rpl-semi-sync-slave-enabled \
         --rpl-semi-sync-master-wait-point=AFTER_SYNC --rpl-semi-sync-master-timeout=4000000000 ${init_file:+"--init-file=$init_file"} \
-        ${HOLDFAST_DRILL:+--event-scheduler=OFF} ${TLS_CERTIFICATE:+--require-secure-transport "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
+        ${HOLDFAST_DRILL:+--event-scheduler=OFF} \
+        ${TLS_CERTIFICATE:+"--require-secure-transport=$(requires_tls)" "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
 }
 
 # A position is the sum of the sequence numbers in a GTID list, without the local domains.
@@ -228,6 +236,7 @@ reconfigure() {
     accept_settings
     await_server
     [ -z "${TLS_CERTIFICATE:-}" ] || sql 'flush no_write_to_binlog ssl'
+    [ -z "${HOLDFAST_TLS_CA:-}" ] || sql "set global require_secure_transport = $(requires_tls)"
     [ -e incomplete ] || create_accounts
     if is_read_only; then renew_replication_password; else keep_password && await_replicas; fi
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use holdfast_tls::Identity;
-use types::workload_tls::IDENTITY_SECRET;
+use types::workload_tls::{IDENTITY_SECRET, OUTAGE_GRACE_MS};
 
 /// What a certificate was requested for.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Renewal {
-    /// When two thirds of the time that it had left have passed, in milliseconds since the Unix epoch.
+    /// When two thirds of the lifetime that it had left have passed, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "1")]
     due_ms: u64,
     /// The instance's address. A sandbox gets its own only after the first request.
@@ -17,7 +17,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Returns the renewal of the certificate among values that have just arrived, if there is one. Fails if it has expired,
+    /// Returns the renewal of the certificate among values that have just arrived, if there is one. Fails if its lifetime is over,
     /// so that a controller whose clock is behind replaces no working one.
     pub fn of(
         values: &BTreeMap<String, Vec<u8>>,
@@ -28,9 +28,10 @@ impl Renewal {
             return Ok(None);
         };
         let identity = Identity::parse(pem).map_err(|error| error.to_string())?;
-        let left_ms = identity.expires_ms().checked_sub(wall_ms);
-        let left_ms = left_ms
-            .ok_or("its new certificate has expired; check the clocks of this host and the controllers")?;
+        let left_ms = identity.expires_ms().checked_sub(wall_ms + OUTAGE_GRACE_MS);
+        let left_ms = left_ms.ok_or(
+            "its new certificate is past its lifetime; check the clocks of this host and the controllers",
+        )?;
         Ok(Some(Renewal {
             due_ms: wall_ms + left_ms / 3 * 2,
             address: address.to_owned(),
@@ -59,7 +60,7 @@ mod tests {
     #[test]
     fn a_certificate_is_renewed_for_its_age_or_a_new_address_and_never_by_an_expired_one() {
         const NOW: u64 = 1_800_000_000_000;
-        let validity = Validity::from_time(NOW, Duration::from_secs(90));
+        let validity = Validity::from_time(NOW, Duration::from_millis(90_000 + OUTAGE_GRACE_MS));
         let authority = Authority::generate(validity).unwrap();
         let issued = authority.issue(Kind::Server, "db", &[], &[], validity).unwrap();
         let values = [(

@@ -16,7 +16,16 @@ static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto"
 static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// The forwarding headers whose names do not start with [`FORWARDING_PREFIX`].
-const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "true-client-ip", "x-client-ip", "x-real-ip"];
+const FORWARDING_HEADERS: [&str; 8] = [
+    "cf-connecting-ip",
+    "client-ip",
+    "fastly-client-ip",
+    "forwarded",
+    "true-client-ip",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-real-ip",
+];
 const FORWARDING_PREFIX: &str = "x-forwarded-";
 
 /// The addresses of proxies whose forwarding headers are believed. It is written as an IP address or in CIDR notation.

@@ -18,7 +18,7 @@ mod image;
 mod job;
 pub(crate) mod listing;
 mod operation;
-mod routing;
+pub(crate) mod routing;
 mod scheduling;
 mod secret;
 mod site;

@@ -1,6 +1,30 @@
 //! Which components of a stored spec have certificates.
 
-use crate::Spec;
+use std::collections::BTreeSet;
+
+use types::workload_tls::REDIS;
+
+use crate::workload::PRIMARY;
+use crate::{InstanceState, ServiceRecords, Spec};
+
+impl ServiceRecords {
+    /// A component that must not return to `target`, because it has no TLS there. That holds once TLS is in the last good version,
+    /// or on a primary. A Redis without TLS cannot follow one with it, so there it holds for any member that could be promoted.
+    pub fn requires_tls_beyond(&self, target: &Spec) -> Option<&str> {
+        let binding = self.instances.iter().filter(|instance| {
+            let part = self.part(instance.version, &instance.component);
+            let is_redis = part.is_some_and(|part| part.roles.is_some() && part.launch.tls == REDIS);
+            instance.role == PRIMARY || (is_redis && instance.state() == InstanceState::Ready)
+        });
+        let versions = binding
+            .map(|instance| instance.version)
+            .chain([self.service.status.last_good]);
+        let versions: BTreeSet<u64> = versions.collect();
+        versions
+            .into_iter()
+            .find_map(|number| self.version(number)?.spec.loses_tls_in(target))
+    }
+}
 
 impl Spec {
     /// The first component that has certificates in this spec, and would run without them in `new`.

@@ -339,6 +339,8 @@ pub const ALLOWANCES: usize = 256;
 pub const POD_OPTIONS: usize = 32;
 /// Number of a service's listen addresses for which conflicts with other services are reported.
 pub const CLAIMED_ADDRESSES: usize = 64;
+/// Number of listen addresses that stay with a namespace after their services are gone.
+pub const RESERVED_ADDRESSES: usize = 1024;
 /// Maximum number of queued or running jobs per service.
 pub const JOBS_OPEN: u32 = 1000;
 /// Number of finished jobs retained per service.

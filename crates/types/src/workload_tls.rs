@@ -18,3 +18,7 @@ pub const UNSUPPORTED: &str = "unsupported";
 pub const IDENTITY_SECRET: &str = "tls:identity";
 /// The same for the CA's certificate.
 pub const CA_SECRET: &str = "tls:ca";
+
+/// For how long a certificate stays valid after its lifetime, in milliseconds. A database must go on serving while no
+/// controller can renew it.
+pub const OUTAGE_GRACE_MS: u64 = 365 * 86_400_000;

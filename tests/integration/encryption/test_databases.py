@@ -65,7 +65,7 @@ class Scenarios:
         return found
 
     def test_nothing_is_plaintext_through_a_copy_a_failover_and_renewals(self) -> None:
-        self.secure("tls.lifetime_ms=60000")
+        self.secure("tls.lifetime_ms=30000")
         capture = self.capture(ROW, PASSWORD)
         self.start()
         service = self.service
@@ -78,11 +78,18 @@ class Scenarios:
 
         incarnations = [member.incarnation for member in service.members()]
         session, first = self.load.session, self.serials()
-        started = time.monotonic()
-        until("the first certificates have expired", lambda: time.monotonic() - started > 60)
-        self.assertFalse(set(first) & set(self.serials()))
+        until("all certificates are renewed", lambda: not set(first) & set(self.serials()))
         self.assertEqual([member.incarnation for member in service.members()], incarnations)
         self.assertIs(self.load.session, session)
+
+        self.deployment.kill_controllers()
+        # Longer than a certificate's lifetime.
+        time.sleep(32)
+        try:
+            self.connect().close()
+        finally:
+            self.deployment.start_stopped()
+        service.settle()
 
         replica = service.replicas()[0]
         self.sandbox.output("instance", "replace", service.name, replica.id)
@@ -111,6 +118,7 @@ class Scenarios:
         self.store_row()
         self.assert_nothing_lost()
         self.assertEqual(capture.seen_except(self.service.host), set())
+        self.assertRaises(OSError, self.database, self.service.primary().addresses[self.port])
         rollback = self.sandbox.run("service", "rollback", "db", "--to", 1)
         self.assertIn("without TLS", rollback.stderr)
 
@@ -184,6 +192,18 @@ class MariaDbTest(Scenarios, EncryptionTest):
         client = ["mariadb", "--no-defaults", "-S", data / "db.sock", "-u", "mysql"]
         output("setpriv", "--reuid=mysql", *client, "-e", "stop slave; start slave")
 
+    def test_a_running_service_takes_a_certificate_of_its_own(self) -> None:
+        self.secure()
+        self.start(OFF)
+        self.load.stop()
+        self.deployment.set_certificate("own")
+        updated = self.service.update(built_in("mariadb", 'tls_certificate = "db.crt"', 'tls_key = "db.key"'))
+        self.assertEqual(updated.returncode, 0, updated.stderr)
+        self.service.settle()
+        own = output("openssl", "x509", "-noout", "-serial", "-in", self.deployment.dir / "db.crt")
+        self.assertEqual(self.serials(), [own] * 3)
+        self.assertRaises(OSError, self.connect)
+
     def test_the_stock_client_connects_with_and_without_tls(self) -> None:
         self.secure()
         self.start()
@@ -203,6 +223,18 @@ class RedisTest(Scenarios, EncryptionTest):
         client = ["redis-cli", "-s", data / "redis.sock", "-a", PASSWORD]
         output(*client, "config", "set", "tls-ca-cert-file", authority)
         output(*client, "client", "kill", "type", "master")
+
+    def test_an_update_that_a_member_serves_with_tls_is_not_aborted(self) -> None:
+        self.secure()
+        self.start(OFF)
+        self.service.use(built_in("redis"))
+        self.service.apply()
+        until(
+            "a member has TLS", lambda: (2, "ready") in [(m.version, m.state) for m in self.service.members()]
+        )
+        self.assertIn("without TLS", self.sandbox.run("change", "abort", "db").stderr)
+        self.service.settle()
+        self.assert_nothing_lost()
 
     def test_sentinel_is_refused_unless_its_file_declines_tls(self) -> None:
         self.secure()

@@ -3,11 +3,18 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use machine::record::meta::{Change, ClaimRoutes, RouteClaims, grant_routes};
+use machine::record::meta::{
+    AddressClaims, Change, ClaimRoutes, ClusterMap, Namespace, RouteClaims, grant_routes, service_of,
+};
 use node::{Core, KeySpace, ServerError, meta_command};
 use service_machine::{ServiceRecords, Spec};
-use types::PartitionId;
-use types::limits::CLAIMED_ADDRESSES;
+use types::limits::{CLAIMED_ADDRESSES, RESERVED_ADDRESSES};
+use types::{ClusterVersion, PartitionId};
+
+use crate::service::routing::find;
+
+/// The first version at which all controllers know that a namespace's claims are reservations.
+const RESERVES_ADDRESSES: ClusterVersion = ClusterVersion(16);
 
 /// The addresses that a service claims. Of a component's shards, the first stands for all.
 pub(crate) fn listen_addresses(spec: &Spec) -> Vec<String> {
@@ -25,10 +32,7 @@ pub(super) fn next_step(
     records: &ServiceRecords,
 ) -> Option<BoxFuture<'static, Result<(), ServerError>>> {
     let map = core.map();
-    let index = map
-        .namespaces
-        .binary_search_by(|other| other.name.as_str().cmp(&space.name));
-    let service = &map.namespaces[index.ok()?];
+    let service = find(&map, &space.name)?;
     let spec = records.spec()?;
     // The first claims of services from an earlier release come in any order, so each is dated by its oldest version.
     let with_time = |address: String| {
@@ -61,14 +65,50 @@ pub(super) fn next_step(
             .unwrap_or_default(),
         addresses: listen_addresses(spec).into_iter().map(with_time).collect(),
     };
-    if grant_routes(&map.namespaces, service, &wanted) == service.routes {
+    let claim = if grant_routes(&map.namespaces, service, &wanted) == service.routes {
+        reservation(&map, service)?
+    } else {
+        ClaimRoutes {
+            space: service.id,
+            wanted,
+        }
+    };
+    let core = core.clone();
+    Some(Box::pin(async move { propose(&core, claim).await }))
+}
+
+/// Commits a change of claims, and waits until this node's map has it.
+pub(crate) async fn propose(core: &Core, claim: ClaimRoutes) -> Result<(), ServerError> {
+    core.propose(PartitionId::META, meta_command(Change::ClaimRoutes(claim)))
+        .await?;
+    core.read_map().await.map(drop)
+}
+
+/// Returns the claim with which a service's namespace reserves the addresses that the service holds, unless it has them all.
+fn reservation(map: &ClusterMap, service: &Namespace) -> Option<ClaimRoutes> {
+    let held = &service.routes.as_ref()?.addresses;
+    let parent = find(map, service_of(&service.name)?.0)?;
+    let mut wanted = parent.routes.clone().unwrap_or_default();
+    let mut missing: Vec<_> = held
+        .iter()
+        .filter(|(address, _)| !wanted.addresses.contains_key(*address))
+        .collect();
+    if missing.is_empty() || map.version() < RESERVES_ADDRESSES {
         return None;
     }
-    let space = service.id;
-    let command = meta_command(Change::ClaimRoutes(ClaimRoutes { space, wanted }));
-    let core = core.clone();
-    Some(Box::pin(async move {
-        core.propose(PartitionId::META, command).await?;
-        core.read_map().await.map(drop)
-    }))
+    let claims = AddressClaims::new(&map.namespaces);
+    missing.retain(|(address, _)| claims.earlier(&service.name, address).is_none());
+    missing.truncate(RESERVED_ADDRESSES.saturating_sub(wanted.addresses.len()));
+    if missing.is_empty() {
+        return None;
+    }
+    wanted.addresses.extend(
+        missing
+            .into_iter()
+            .map(|(address, since)| (address.clone(), *since)),
+    );
+    Some(ClaimRoutes {
+        space: parent.id,
+        wanted,
+    })
 }

@@ -47,6 +47,9 @@ pub(super) async fn apply(
             .await,
     );
     spec.protect_members(&written, desired.as_ref());
+    if !request.dry_run {
+        service.release_addresses(&name, &spec).await?;
+    }
     warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));
     let api_spec: v1::Spec = transcode(&spec);
     let apply = Apply {

@@ -2,8 +2,8 @@
 
 use auth::secrets::{SecretId, Vault};
 use machine::record::meta::{
-    AddressClaims, AllowHostNames, Change, ClusterMap, HostNameConflict, Namespace, host_name_conflict,
-    service_of, service_space,
+    AddressClaims, AllowHostNames, Change, ClaimRoutes, ClusterMap, HostNameConflict, Namespace,
+    host_name_conflict, service_of, service_space,
 };
 use node::rpc::RpcResult;
 use node::{ServerError, meta_command};
@@ -14,9 +14,10 @@ use tonic::{Request, Response, Status};
 use types::PartitionId;
 
 use super::{Service, namespace_or_default};
-use crate::reconciler::routes::listen_addresses;
+use crate::reconciler::routes::{self, listen_addresses};
 
-fn find<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a Namespace> {
+/// The record of a namespace, or of a service by the name of its key space.
+pub(crate) fn find<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a Namespace> {
     let index = map
         .namespaces
         .binary_search_by(|other| other.name.as_str().cmp(name));
@@ -57,7 +58,14 @@ pub(super) fn address_conflicts(map: &ClusterMap, service: &str, spec: &Spec) ->
     }
     let claims = AddressClaims::new(&map.namespaces);
     let describe = |address: &String| {
-        let owner = other_service(service, claims.earlier(service, address)?);
+        let earlier = claims.earlier(service, address)?;
+        if service_of(&earlier.name).is_none() {
+            return Some(format!(
+                "{address} was an address of another namespace, which keeps it in `holdfast lb --all` until an administrator \
+                 applies this file"
+            ));
+        }
+        let owner = other_service(service, earlier);
         Some(format!(
             "{address} is also an address of {owner}, which keeps it in `holdfast lb --all`"
         ))
@@ -93,6 +101,29 @@ impl Service {
         }
         let text = errors.join("; ");
         Err(ServerError::Invalid { text })
+    }
+
+    /// Releases the addresses of a spec that another namespace merely reserves, if the caller could apply services there.
+    pub(super) async fn release_addresses(&self, service: &str, spec: &Spec) -> Result<(), ServerError> {
+        for address in listen_addresses(spec) {
+            let map = self.core.map();
+            let earlier = AddressClaims::new(&map.namespaces).earlier(service, &address);
+            let Some(namespace) = earlier.filter(|earlier| service_of(&earlier.name).is_none()) else {
+                continue;
+            };
+            let permission =
+                auth::Permission::within(auth::Verb::Apply, auth::Resource::Services, &namespace.name);
+            if auth::current().is_ok_and(|call| call.has(permission)) {
+                let mut wanted = namespace.routes.clone().unwrap_or_default();
+                let port = address.rsplit(':').next();
+                wanted
+                    .addresses
+                    .retain(|reserved, _| reserved.rsplit(':').next() != port);
+                let space = namespace.id;
+                routes::propose(&self.core, ClaimRoutes { space, wanted }).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn certificate(&self, namespace: &str, secret: &str) -> Result<Vec<u8>, Status> {
@@ -144,7 +175,21 @@ impl v1::routing_server::Routing for Service {
             })
         };
         let services: Vec<&Namespace> = map.namespaces.iter().filter(is_readable).collect();
-        let addresses = AddressClaims::new(services.iter().copied());
+        let reserves = |record: &&Namespace| {
+            record.routes.is_some()
+                && service_of(&record.name).is_none()
+                && call.has(auth::Permission::within(
+                    auth::Verb::Read,
+                    auth::Resource::Services,
+                    &record.name,
+                ))
+        };
+        let addresses = AddressClaims::new(
+            map.namespaces
+                .iter()
+                .filter(reserves)
+                .chain(services.iter().copied()),
+        );
         let route = |record: &&Namespace| {
             let (namespace, name) = service_of(&record.name)?;
             let claims = record.routes.clone().unwrap_or_default();

@@ -16,7 +16,6 @@ use node::{KeySpace, ServerError, request};
 use proto::v1;
 use service_machine::command::{Apply, Rollback};
 use service_machine::secret::SecretRef;
-use service_machine::workload::PRIMARY;
 use service_machine::{Change, Family, Instance, ServiceRecords, Spec, Version};
 use tonic::{Request, Response, Status};
 use types::workload_tls::{CA_SECRET, IDENTITY_SECRET};
@@ -144,13 +143,7 @@ impl Service {
         }
         // Only a rollback is refused for leading to before an upgrade of the data, or to before TLS.
         let precedes_upgrade = records.groups.values().any(|group| version < group.upgraded_by);
-        let primaries = records
-            .instances
-            .iter()
-            .filter(|instance| instance.role == PRIMARY);
-        let running = primaries.filter_map(|primary| Some(&records.version(primary.version)?.spec));
-        let mut current = running.chain(records.stable_spec());
-        let precedes_tls = current.any(|current| current.loses_tls_in(&spec).is_some());
+        let precedes_tls = records.requires_tls_beyond(&spec).is_some();
         if spec == stored.spec || version == records.service.version || precedes_upgrade || precedes_tls {
             return Ok(rollback);
         }

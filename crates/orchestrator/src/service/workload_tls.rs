@@ -10,7 +10,7 @@ use proto::v1;
 use service_machine::Spec;
 use tonic::Status;
 use types::ClusterVersion;
-use types::workload_tls::{CA_SECRET, IDENTITY_SECRET, OFF, UNSUPPORTED};
+use types::workload_tls::{CA_SECRET, IDENTITY_SECRET, OFF, OUTAGE_GRACE_MS, UNSUPPORTED};
 
 use super::Service;
 use crate::service_name;
@@ -124,7 +124,13 @@ impl Service {
         let below = format!("*.{domain}");
         let hosts = [&request.address, &domain, &below, "localhost", "127.0.0.1", "::1"];
         let lifetime_ms = self.core.tls().config().lifetime().as_millis() as u64;
-        let not_after_ms = self.core.env().clock.wall_ms().saturating_add(lifetime_ms);
+        let not_after_ms = self
+            .core
+            .env()
+            .clock
+            .wall_ms()
+            .saturating_add(lifetime_ms)
+            .saturating_add(OUTAGE_GRACE_MS);
         let identity = authority.issue(&server_name(space.id.0), &hosts, not_after_ms)?;
         Ok(BTreeMap::from([
             (IDENTITY_SECRET.to_owned(), identity.into_bytes()),

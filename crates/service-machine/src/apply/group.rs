@@ -1,6 +1,6 @@
 //! Commands for the groups of a service with components. A step reads and writes only the groups that it changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Edit, allocated, require_found};
 use crate::command::Switchover;
@@ -203,32 +203,19 @@ impl Edit<'_, '_> {
         self.check_keeps_tls(version)
     }
 
-    /// Fails if a version lacks the TLS of the last good one, or of a primary, which its members could not follow. Until then,
-    /// an update that turns TLS on can be taken back.
+    /// Fails if a return to a version would take TLS away. See [`crate::ServiceRecords::requires_tls_beyond`].
     pub(super) fn check_keeps_tls(&self, version: u64) -> Result<(), CommandError> {
-        let view = &self.context.overlay;
-        let Some(target) = read::version(view, self.space, version)? else {
+        let records = read::service_records(&self.context.overlay, self.space)?;
+        let losing = records
+            .as_ref()
+            .and_then(|records| records.requires_tls_beyond(&records.version(version)?.spec));
+        let Some(component) = losing else {
             return Ok(());
         };
-        let instances = read::instances(view, self.space)?;
-        let primaries = instances
-            .iter()
-            .filter(|instance| instance.role == crate::workload::PRIMARY);
-        let mut running: BTreeSet<u64> = primaries.map(|primary| primary.version).collect();
-        running.insert(self.service.status.last_good);
-        for number in running {
-            let running = read::version(view, self.space, number)?;
-            if let Some(component) = running
-                .as_ref()
-                .and_then(|old| old.spec.loses_tls_in(&target.spec))
-            {
-                let text = format!(
-                    "version {version} runs component {component} without TLS, which it now requires; apply a file instead"
-                );
-                return Err(refusal(RefusalKind::Stale, text).into());
-            }
-        }
-        Ok(())
+        let text = format!(
+            "version {version} runs component {component} without TLS, which it now requires; apply a file instead"
+        );
+        Err(refusal(RefusalKind::Stale, text).into())
     }
 
     fn check_not_upgraded(&self, is_newer: impl Fn(&Group) -> bool) -> Result<(), CommandError> {

@@ -106,3 +106,41 @@ async fn an_instance_gets_a_certificate_that_renews_and_no_rollback_takes_away()
     assert!(refused.message.contains("secrets.KEY"), "{refused}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_tenant_inherits_the_listen_address_of_another() -> Result<()> {
+    let cluster = secure::start(1, &[]).await?;
+    let cli = cluster.admin().cli(&cluster, 0)?;
+    let admin = cluster.admin().client(&cluster)?;
+    cli.check("namespace create other", 0, &[])?;
+    let tenant = cluster
+        .user_with_role("tenant", "admin", "other")
+        .await?
+        .cli(&cluster, 0)?;
+    let file = "name = 'db'\ncommand = 'true'\nports.db = 0\nlisteners = [{ tcp = '127.0.0.1:6379' }]";
+    let contested = async |expected: &[&str]| {
+        let has_routes = || async {
+            let routes = admin.routes(0).await?.routes;
+            let waiting = routes
+                .iter()
+                .filter(|route| !route.contested_addresses.is_empty());
+            let waiting: Vec<&str> = waiting.map(|route| route.namespace.as_str()).collect();
+            Ok((waiting == expected).then_some(()))
+        };
+        until("the address has its owner", TIMEOUT, has_routes).await
+    };
+    cli.write("db.toml", file)?;
+    tenant.write("db.toml", file)?;
+    cli.check("service apply db.toml", 0, &[])?;
+    tenant.check("service apply db.toml -n other", 0, &[])?;
+    contested(&["other"]).await?;
+    cli.check("service delete db --yes --wait", 0, &[])?;
+    tenant.check("service apply db.toml -n other", 0, &[])?;
+    tenant.check_output(
+        "service describe other/db",
+        &["was an address of another namespace"],
+    )?;
+    contested(&["other"]).await?;
+    cli.check("service apply db.toml -n other", 0, &[])?;
+    contested(&[]).await
+}

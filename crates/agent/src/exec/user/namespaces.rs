@@ -1,7 +1,8 @@
 //! Keeps the instances of different namespaces from sharing a user.
 //!
 //! The host's own users belong to the namespace `default`. Any other namespace gets accounts that the agent creates: one in
-//! place of the agent's `--instance-user`, and one in place of each user that a recipe names, such as `postgres`.
+//! place of the agent's `--instance-user`, and one in place of each user that a recipe names, such as `postgres`. A recipe
+//! that names none gets an account in every namespace, so that applications cannot read its files.
 //!
 //! Data is never given to another user, because a database may know its administrator by that user's name. An instance whose
 //! directory belongs to one of the host's users therefore keeps that user. Only the agent can make a user its owner.
@@ -17,6 +18,8 @@ use ring::digest::{SHA256, digest};
 use super::{User, UserRestriction, resolve};
 
 const DEFAULT_NAMESPACE: &str = "default";
+/// Stands for the user of a recipe that names none. No user's name has a space.
+const RECIPE_ROLE: &str = "for recipes";
 const ACCOUNT_PREFIX: &str = "holdfast-";
 /// How much of a digest is in an account's name, which can have 32 characters.
 const DIGEST_BYTES: usize = 10;
@@ -56,10 +59,13 @@ impl InstanceUser {
             // It might be created before the start, and for another namespace.
             Err(error) => return refused(&error.to_string()),
         };
-        if namespace == DEFAULT_NAMESPACE {
-            return host;
-        }
-        let own = InstanceUser::account(namespace, if is_default { "" } else { named });
+        let role = match (is_default, launch.origin.is_some()) {
+            (true, true) => RECIPE_ROLE,
+            _ if namespace == DEFAULT_NAMESPACE => return host,
+            (true, false) => "",
+            (false, _) => named,
+        };
+        let own = InstanceUser::account(namespace, role);
         let owners = directories
             .iter()
             .filter_map(|dir| Some(dir.symlink_metadata().ok()?.uid()));
@@ -71,7 +77,7 @@ impl InstanceUser {
             }
         }
         let is_recipe = launch.origin.is_some() && exists(named) && !user.uid.is_root();
-        if launch.user.is_empty() || is_recipe {
+        if launch.user.is_empty() || role == RECIPE_ROLE || is_recipe {
             own
         } else if restriction.names(&user) || restriction.allows_root() {
             host
@@ -176,11 +182,17 @@ mod tests {
         assert_eq!(choose("", "default", "", false, new), host("54321"));
         assert_eq!(choose("", "default", "daemon", true, new), host("daemon"));
         let own = [("a", ""), ("b", ""), ("a", "daemon"), ("b", "daemon")].map(|(namespace, user)| {
-            let chosen = choose("root", namespace, user, true, new);
+            let chosen = choose("root", namespace, user, !user.is_empty(), new);
             assert!(matches!(&chosen, InstanceUser::Namespace { name, .. } if name.len() <= 32));
             chosen.name().to_owned()
         });
         assert_eq!(std::collections::BTreeSet::from(own.clone()).len(), own.len());
+        for namespace in ["default", "a"] {
+            assert_ne!(
+                choose("", namespace, "", true, new),
+                choose("", namespace, "", false, new)
+            );
+        }
         assert_eq!(choose("", "a", "54321", false, new).name(), own[0]);
         for (user, is_recipe) in [("daemon", false), ("1:1", false), ("1", true), (&own[1], false)] {
             assert!(choose("", "a", user, is_recipe, new).prepare().is_err(), "{user}");

@@ -101,6 +101,9 @@ pub fn grant_routes(all: &[Namespace], service: &Namespace, wanted: &RouteClaims
 }
 
 /// The listen addresses of some services, indexed by port.
+///
+/// A namespace's own record reserves each address that one of its services has held. Clients go on sending their passwords there
+/// after that service is deleted, so no other namespace may succeed it.
 pub struct AddressClaims<'a>(BTreeMap<&'a str, Vec<AddressClaim<'a>>>);
 
 struct AddressClaim<'a> {
@@ -130,13 +133,25 @@ impl<'a> AddressClaims<'a> {
         AddressClaims(by_port)
     }
 
-    /// The service that has claimed an overlapping address before the one whose key space is called `service`.
+    /// The service that has claimed an overlapping address before the one whose key space is called `service`, or else another
+    /// namespace that reserves it.
     pub fn earlier(&self, service: &str, address: &str) -> Option<&'a Namespace> {
         let (host, port) = address.rsplit_once(':')?;
         let is_any = |host: &str| matches!(host, "0.0.0.0" | "[::]");
         let overlaps = |claim: &&AddressClaim<'_>| claim.host == host || is_any(claim.host) || is_any(host);
-        let first = self.0.get(port)?.iter().find(overlaps)?;
-        (first.service.name != service).then_some(first.service)
+        let mut claimants = self
+            .0
+            .get(port)?
+            .iter()
+            .filter(overlaps)
+            .map(|claim| claim.service);
+        let first = claimants.next()?;
+        let is_within_first = |name: &str| service_of(name).is_some_and(|(parent, _)| parent == first.name);
+        let owner = claimants
+            .find(|other| is_within_first(&other.name))
+            .unwrap_or(first);
+        let is_own_reservation = owner.id == first.id && is_within_first(service);
+        (owner.name != service && !is_own_reservation).then_some(owner)
     }
 }
 
@@ -191,5 +206,20 @@ mod tests {
         assert_eq!(claims.earlier("a/old", "0.0.0.0:5432"), Some(&all[1]));
         assert_eq!(claims.earlier("a/new", "127.0.0.1:5432"), None);
         assert_eq!(claims.earlier("a/other", "127.0.0.1:5433"), None);
+    }
+
+    #[test]
+    fn address_stays_with_its_namespace_after_its_service_is_gone() {
+        let address = "127.0.0.1:6379";
+        let [reserved, waiting, successor] = [(1, "a", 5), (2, "b/x", 7), (3, "a/x", 9)]
+            .map(|(id, name, since_wall_ms)| service(id, name, "", address, since_wall_ms));
+        let vacant = AddressClaims::new([&reserved, &waiting]);
+        assert_eq!(vacant.earlier("b/x", address), Some(&reserved));
+        assert_eq!(vacant.earlier("a/x", address), None);
+        let taken = AddressClaims::new([&reserved, &waiting, &successor]);
+        assert_eq!(taken.earlier("a/x", address), None);
+        for other in ["b/x", "a/y"] {
+            assert_eq!(taken.earlier(other, address), Some(&successor));
+        }
     }
 }

@@ -102,7 +102,10 @@ pub async fn run(session: &Session, args: Args) -> Result {
             move_listeners(traffic, (!args.no_listeners).then_some(args.port_offset))?;
         }
     }
-    check_addresses(&spec, &session.call(cluster.services("")).await?)?;
+    let mut others = session.call(cluster.services("")).await?;
+    // A third namespace's claim must not keep a service from returning to its own address. The response warns of a conflict.
+    others.retain(|other| other.namespace == service.namespace || other.namespace == backup.namespace);
+    check_addresses(&spec, &others)?;
     let request = v1::ApplyServiceRequest {
         namespace: service.namespace.clone(),
         name: service.name.clone(),
