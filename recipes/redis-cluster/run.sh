@@ -24,6 +24,15 @@ $user
 END
 }
 
+# Redis 7.0 lists the ports for its client's kind of connection, and with TLS there is none for a client of the socket.
+cluster_nodes() {
+    if [ -z "${TLS_CA:-}" ]; then
+        redis cluster nodes
+    else
+        remote -e -h "$address" -p "$PORT_REDIS" cluster nodes </dev/null
+    fi
+}
+
 # All nodes of the service, as "SHARD IP PORT BUS-PORT".
 listed_nodes() {
     while read -r shard host ports; do
@@ -33,7 +42,7 @@ listed_nodes() {
 
 # The shard's slots, as "FIRST LAST" for each range.
 ranges() {
-    nodes=$(redis cluster nodes) || return
+    nodes=$(cluster_nodes) || return
     owner=$(echo "$nodes" | awk '$3 ~ /myself/ { print $4 == "-" ? $1 : $4 }')
     echo "$nodes" | awk -v owner="$owner" '$1 == owner {
         for (i = 9; i <= NF; i++) if ($i !~ /^\[/) { n = split($i, ends, "-"); print ends[1], ends[n] } }'
@@ -42,7 +51,7 @@ slots() { owned=$(ranges) && echo "$owned" | awk 'NF { count += $2 - $1 + 1 } EN
 
 # The node that owns the most slots, as "COUNT ID".
 largest() {
-    redis cluster nodes | awk '{
+    cluster_nodes | awk '{
         count = 0
         for (i = 9; i <= NF; i++) if ($i !~ /^\[/) { n = split($i, ends, "-"); count += ends[n] - ends[1] + 1 }
         if (count > most) { most = count; id = $1 }
@@ -152,7 +161,7 @@ move() {
 
 # Functions belong to a node, and do not move with its slots.
 copy_functions() {
-    source=$(redis cluster nodes | awk -v id="$(largest | cut -d ' ' -f 2)" '$1 == id { sub(/@.*/, "", $2); print $2 }')
+    source=$(cluster_nodes | awk -v id="$(largest | cut -d ' ' -f 2)" '$1 == id { sub(/@.*/, "", $2); print $2 }')
     remote -e -h "${source%:*}" -p "${source##*:}" function dump >functions.dump
     # The client has added a newline.
     head -c -1 functions.dump | redis -X payload function restore payload replace
@@ -202,7 +211,7 @@ shard_remove() {
 # Two nodes find each other again only if one has kept its address, which no Pod does. This introduces the known nodes that
 # have moved. It fails until every listed address is accounted for, so that a moved node is not forgotten as a removed one.
 meet_moved_nodes() {
-    known=$(redis cluster nodes) || return
+    known=$(cluster_nodes) || return
     listed_nodes | {
         status=0
         while read -r _ host port bus; do
@@ -218,14 +227,14 @@ meet_moved_nodes() {
 # is repeated, until it has stopped or is listed.
 forget_removed_nodes() {
     listed_nodes >nodes.listed
-    redis cluster nodes | awk '
+    cluster_nodes | awk '
         FILENAME != "-" { listed[$2 ":" $3]; next }
         { split($2, address, "@") }
         !(address[1] in listed) && NF == 8 && $3 !~ /myself|handshake/ { print $1, address[1], $8 }
     ' nodes.listed - | while read -r id node link; do
         [ "$link" = disconnected ] || fail "$node is connected, but is not part of the service"
         # A replica can miss a switchover, and then still follows the node that was removed.
-        if redis cluster nodes | grep -q "myself,slave $id "; then
+        if cluster_nodes | grep -q "myself,slave $id "; then
             redis cluster replicate "$(remote -e -h "$PRIMARY_HOST" -p "$PRIMARY_PORT_REDIS" cluster myid </dev/null)"
         fi
         redis cluster forget "$id"

@@ -29,6 +29,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a message of a login.
 const MESSAGE_BYTES: usize = 128 * 1024;
 
+/// The name of the port that only a member of Redis Cluster has.
+const CLUSTER_BUS_PORT: &str = "bus";
+/// A client that learned the members' addresses would send them its password in plaintext.
+const CLUSTER_REFUSAL: &[u8] = b"-ERR this Redis Cluster needs TLS; `holdfast service ca` prints its CA\r\n";
+
 /// Why a connection ended before it was forwarded.
 #[derive(Debug)]
 pub enum Failure {
@@ -85,6 +90,10 @@ pub async fn negotiate(
         MYSQL => mysql::negotiate(endpoint, client, instance).await,
         _ if client.begins_tls().await? => Ok(instance),
         POSTGRES => postgres::negotiate(endpoint, client, instance).await,
+        _ if endpoint.addresses.contains_key(CLUSTER_BUS_PORT) => {
+            send(client.connection, CLUSTER_REFUSAL).await?;
+            Err(Failure::Closed)
+        }
         _ => handshake(endpoint, instance).await,
     }
 }

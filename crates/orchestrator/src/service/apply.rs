@@ -47,7 +47,7 @@ pub(super) async fn apply(
             .await,
     );
     spec.protect_members(&written, desired.as_ref());
-    if !request.dry_run {
+    if service.force && !request.dry_run {
         service.release_addresses(&name, &spec).await?;
     }
     warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));

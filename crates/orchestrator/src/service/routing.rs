@@ -62,7 +62,7 @@ pub(super) fn address_conflicts(map: &ClusterMap, service: &str, spec: &Spec) ->
         if service_of(&earlier.name).is_none() {
             return Some(format!(
                 "{address} was an address of another namespace, which keeps it in `holdfast lb --all` until an administrator \
-                 applies this file"
+                 applies this file with --force"
             ));
         }
         let owner = other_service(service, earlier);

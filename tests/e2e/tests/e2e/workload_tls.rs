@@ -130,17 +130,19 @@ async fn no_tenant_inherits_the_listen_address_of_another() -> Result<()> {
         until("the address has its owner", TIMEOUT, has_routes).await
     };
     cli.write("db.toml", file)?;
-    tenant.write("db.toml", file)?;
+    // A tenant may not list the hosts, against which an anti-affinity is checked.
+    tenant.write("db.toml", &format!("{file}\nplacement.anti_affinity = 'host'"))?;
     cli.check("service apply db.toml", 0, &[])?;
     tenant.check("service apply db.toml -n other", 0, &[])?;
     contested(&["other"]).await?;
     cli.check("service delete db --yes --wait", 0, &[])?;
-    tenant.check("service apply db.toml -n other", 0, &[])?;
+    tenant.check("service apply db.toml -n other --force", 0, &[])?;
+    cli.check("service apply db.toml -n other", 0, &[])?;
     tenant.check_output(
         "service describe other/db",
         &["was an address of another namespace"],
     )?;
     contested(&["other"]).await?;
-    cli.check("service apply db.toml -n other", 0, &[])?;
+    cli.check("service apply db.toml -n other --force", 0, &[])?;
     contested(&[]).await
 }

@@ -36,7 +36,8 @@ pub struct Apply {
     /// Fail unless this is the current desired version
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
-    /// Proceed even if the only copy of some data is left behind, or the hosts cannot satisfy an anti-affinity
+    /// Proceed even if the only copy of some data is left behind, the hosts cannot satisfy an anti-affinity, or another
+    /// namespace has had one of its listen addresses
     #[arg(long)]
     force: bool,
     /// Apply although a Kubernetes resource manages the service, which then no longer does
@@ -346,7 +347,11 @@ async fn check_placement(session: &Session, file: &spec::Loaded) -> Result {
     if placements.all(|placement| placement.anti_affinity.is_empty()) {
         return Ok(());
     }
-    let mut hosts = session.call(session.cluster.hosts()).await?;
+    let mut hosts = match session.call(session.cluster.hosts()).await {
+        // A namespace's own users may not list the hosts.
+        Err(error) if error.kind == holdfast_client::ErrorKind::Denied => return Ok(()),
+        hosts => hosts?,
+    };
     for site in sites_of(session, &hosts).await {
         let members = hosts
             .iter_mut()
