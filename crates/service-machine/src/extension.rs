@@ -39,8 +39,19 @@ impl Extension for Services {
 
 impl ExtensionCommand for ServiceCommand {
     fn properties(&self) -> Properties {
+        let has_tls = |spec: &crate::Spec| {
+            let mut parts = spec
+                .components
+                .iter()
+                .map(|component| &component.spec)
+                .chain([spec]);
+            parts.any(|part| !part.launch.tls.is_empty())
+        };
         Properties {
-            min_cluster_version: CLUSTER_VERSION_OLDEST,
+            min_cluster_version: match &self.change {
+                Some(Change::Apply(apply)) if has_tls(&apply.spec) => crate::ISSUES_CERTIFICATES,
+                _ => CLUSTER_VERSION_OLDEST,
+            },
             is_urgent: false,
             is_idempotent: self.is_repeatable(),
             // The other commands are small, and the service's owner needs them to keep it running.

@@ -62,3 +62,4 @@ pub use spec::Spec;
 pub use state::{Cause, Desired, Health, InstanceState, MISSING_ON_HOST, PRIMARY_DOWN, Phase};
 pub use validation::ValidationError;
 pub use volume::{Volume, VolumeId};
+pub use workload_tls::ISSUES_CERTIFICATES;

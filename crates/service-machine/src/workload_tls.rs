@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use types::ClusterVersion;
 use types::workload_tls::REDIS;
 
 use crate::workload::PRIMARY;
 use crate::{InstanceState, ServiceRecords, Spec};
+
+/// The first version at which all controllers know `Launch::tls`.
+pub const ISSUES_CERTIFICATES: ClusterVersion = ClusterVersion(16);
 
 impl ServiceRecords {
     /// A component that must not return to `target`, because it has no TLS there. That holds once TLS is in the last good version,

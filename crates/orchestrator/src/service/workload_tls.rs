@@ -7,16 +7,12 @@ use auth::workloads::{self, WorkloadAuthority};
 use node::config::TlsMode;
 use node::{KeySpace, ServerError};
 use proto::v1;
-use service_machine::Spec;
+use service_machine::{ISSUES_CERTIFICATES, Spec};
 use tonic::Status;
-use types::ClusterVersion;
 use types::workload_tls::{CA_SECRET, IDENTITY_SECRET, OFF, OUTAGE_GRACE_MS, UNSUPPORTED};
 
 use super::Service;
 use crate::service_name;
-
-/// The first version at which all controllers know `Launch::tls`.
-const ISSUES_CERTIFICATES: ClusterVersion = ClusterVersion(16);
 
 /// Whether the cluster gives certificates to a component that has none yet.
 #[derive(Clone, Debug, PartialEq, Eq)]

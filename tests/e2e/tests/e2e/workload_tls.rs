@@ -57,7 +57,7 @@ async fn an_instance_gets_a_certificate_that_renews_and_no_rollback_takes_away()
         .context("no endpoints")?;
     let endpoint = change.endpoints.first().context("no endpoint")?;
     assert_eq!((&*endpoint.tls, &endpoint.tls_ca), ("redis", &before.tls_ca));
-    cli.check_output("service ca db", &[before.tls_ca.trim_end()])?;
+    cli.check_output("service ca db", &before.tls_ca.lines().collect::<Vec<_>>())?;
 
     let first = std::fs::read(dir.join("started"))?;
     let renewed = dir.join("reloaded");

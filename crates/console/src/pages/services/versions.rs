@@ -26,7 +26,7 @@ const PUBLIC_FIELDS: [(&str, &str); 22] = [
     ),
     (
         "",
-        "stop_grace stop_signal user resources.memory limits.memory hooks.*.timeout secrets.*.name",
+        "stop_grace stop_signal tls user resources.memory limits.memory hooks.*.timeout secrets.*.name",
     ),
     (
         "",

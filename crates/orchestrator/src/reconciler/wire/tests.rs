@@ -9,6 +9,9 @@ use proto::v1;
 
 use super::transcode;
 
+/// The fields that a handler adds to a record, with their messages.
+const ADDED_BY_HANDLERS: [(&str, &str); 2] = [("Endpoint", "tls_ca"), ("Endpoint", "tls_name")];
+
 struct Descriptors(Vec<DescriptorProto>);
 
 impl Descriptors {
@@ -31,7 +34,9 @@ impl Descriptors {
     /// Encodes a message with every field set to a non-default value. `round` selects each oneof's member.
     fn fill(&self, message: &DescriptorProto, round: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for field in &message.field {
+        let is_stored =
+            |field: &&FieldDescriptorProto| !ADDED_BY_HANDLERS.contains(&(message.name(), field.name()));
+        for field in message.field.iter().filter(is_stored) {
             let is_choice = field.oneof_index.is_some() && !field.proto3_optional();
             let choices = message
                 .field
