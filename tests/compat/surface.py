@@ -290,7 +290,7 @@ def with_newer_recipes(expected, actual):
     """Returns `expected` with the version and the scripts of each built-in recipe whose version has risen.
 
     Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
-    ports after those that it had, and options to its command.
+    ports after those that it had, options to its command, and values to the files that its scripts read.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -309,11 +309,17 @@ def with_newer_recipes(expected, actual):
                 for file, script in old["spec"]["files"].items():
                     text = new["spec"]["files"][file]["template"]
                     has_all_lines = set(script["template"].splitlines()) <= set(text.splitlines())
-                    if file.endswith(".sh") and (file != "parameters.sh" or has_all_lines):
+                    is_script = file.endswith(".sh") and (file != "parameters.sh" or has_all_lines)
+                    has_all_values = _expressions(script["template"]) <= _expressions(text)
+                    if is_script or ("." not in file and has_all_values):
                         script["template"] = text
                 for hook, call in old["spec"]["hooks"].items():
                     call["command"][2:] = new["spec"]["hooks"][hook]["command"][2:]
     return expected
+
+
+def _expressions(template):
+    return set(re.findall(r"\{\{.*?\}\}", template))
 
 
 def _applicable(path, name):
