@@ -1,3 +1,5 @@
+//! The negotiation between a scripted client and server, with real handshakes.
+
 use std::time::Duration;
 
 use holdfast_tls::{Identity, SniAcceptor};
