@@ -179,7 +179,7 @@ ask_empty_server() (
 validate() {
     check_parameters
     [ -z "${HOLDFAST_TLS:-}" ] || ! printf '%s\n' "$PARAMETER_HBA" | grep '^ *hostnossl' | grep -qvw reject ||
-        fail "every connection has TLS, so a \`hostnossl\` line admits nobody; write \`host\`, or set \`tls = \"off\"\`"
+        fail "every connection has TLS, so a \`hostnossl\` line never matches; write \`host\`, or set \`tls = \"off\"\`"
     if [ -s pgdata/PG_VERSION ] && [ "$(cat pgdata/PG_VERSION)" != "$(major_version)" ]; then
         fail "the data is of PostgreSQL $(cat pgdata/PG_VERSION), but the programs are of $(major_version);" \
             "to upgrade, set \`data_version\`, and put {version} into \`bin\`"

@@ -57,7 +57,7 @@ impl Security {
             .unwrap_or_default()
     }
 
-    /// Performs the handshake, if there is to be one. The caller limits the time.
+    /// Performs the handshake, if the connection uses TLS. The caller limits the time.
     pub(super) async fn accept(&self, stream: Box<dyn Transport>) -> io::Result<Accepted> {
         let plaintext = |stream| Accepted {
             stream,
