@@ -90,7 +90,7 @@ lint: deps ## check formatting, clippy lints and the repository's layout
 
 check: deps-test lint test-binary ## run the lints, then check Python, shell scripts, docs/reference and dependencies; changes nothing
 	scripts/check-python.sh
-	shellcheck --external-sources recipes/*/*.sh
+	shellcheck --external-sources recipes/*/*.sh crates/agent/src/sandbox/*.sh
 	shellcheck --severity=warning .ci/run scripts/*.sh jepsen/run jepsen/run-failover jepsen/compose tests/integration/*/*.sh
 	scripts/reference/pages.py --check $(DEV)/holdfast
 	scripts/check-dependencies.sh

@@ -5,11 +5,13 @@
 # or cut off. So this waits until every other controller says that it is waiting to join, and so has no data either. As soon
 # as one is a member, it creates nothing, and `holdfast serve` joins.
 #
-# Usage: bootstrap.sh HOST:HTTP-PORT,... [OPTION...]      the other controllers, and options of `holdfast init`
+# Usage: bootstrap.sh HOST:HTTP-PORT,... [OPTION...]            the other controllers, and options of `holdfast init`
+#        bootstrap.sh HOST:HTTP-PORT,... restore OPTION...      the same with `holdfast restore`
 set -euo pipefail
 
 IFS=, read -r -a others <<<"${1?usage: bootstrap.sh HOST:HTTP-PORT,... [OPTION...]}"
 shift
+[ "${1:-}" = restore ] || set -- init "$@"
 ! compgen -G "$HOLDFAST_DATA_DIR/identity*" >/dev/null || exit 0
 
 # Prints the response of /readyz, or nothing. Uses only bash, because the image has no HTTP client.
@@ -35,7 +37,7 @@ while true; do
             *) unknown+=" $address" ;;
         esac
     done
-    [ -n "$unknown" ] || exec holdfast init "$@"
+    [ -n "$unknown" ] || exec holdfast "$@"
     [ "$unknown" = "$reported" ] || echo "bootstrap: waiting to learn whether a cluster exists from$unknown" >&2
     reported=$unknown
     sleep 0.5

@@ -48,6 +48,11 @@ need_libclang() {
     missing+=(libclang-dev)
 }
 
+need_mariadb() {
+    need mariadbd mariadb-server
+    need mariadb-backup mariadb-backup
+}
+
 need_build() {
     need cc gcc
     need c++ g++
@@ -122,7 +127,7 @@ need_docker() {
 need_kubernetes() {
     need_redis
     need_postgres
-    need mariadbd mariadb-server
+    need_mariadb
     need nutcracker nutcracker
     need lua5.1 lua5.1
     need busybox busybox
@@ -416,8 +421,8 @@ main() {
             bench) need_test; need haproxy haproxy; need unshare util-linux ;;
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
-            mariadb) need mariadbd mariadb-server ;;
-            databases) need mariadbd mariadb-server; need pgbouncer pgbouncer; need openssl openssl ;;
+            mariadb) need_mariadb ;;
+            databases) need_mariadb; need pgbouncer pgbouncer; need openssl openssl ;;
             monitoring) need prometheus prometheus; need python3 python3 ;;
             console) need_console ;;
             integration) need_integration ;;

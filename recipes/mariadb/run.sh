@@ -8,6 +8,9 @@
 #   hook_password the password of the account with which hooks reach a server that has no free connection
 #   settings.cnf  the last settings that were valid; `started.cnf` has those of the running server
 #   aside         dumps of data that was replaced, but may have commits that no other member has
+#   db.ready      a restored database that takes the place of `db` at the server's next start
+#   term          the term in which the member was last promoted, or began to follow (backup.sh)
+#   archived      the last binary log that has been archived
 #
 # A read-only server still logs FLUSH, with a GTID. So only the primary logs in domain 0, and every other member in a
 # local domain of its own. Local domains count in no position, and followers skip them.
@@ -18,6 +21,10 @@ set -eu
 cd "$HOLDFAST_DATA"
 # shellcheck source=/dev/null
 . "$HOLDFAST_FILES/parameters.sh"
+# shellcheck source=recipes/mariadb/backup.sh
+. "$HOLDFAST_FILES/backup.sh"
+# shellcheck source=recipes/postgres/stream.sh
+. "$HOLDFAST_FILES/stream.sh"
 
 SECRET_PASSWORD=$MYSQL_PWD
 BASE=${MARIADB_BASE:-/usr}
@@ -104,6 +111,7 @@ check_password() {
 
 validate() {
     [ "$(cat "$HOLDFAST_FILES/acks")" -le 1 ] || fail "MariaDB waits for one replica at most, so roles.acks must be 0 or 1"
+    command -v mariadb-backup >/dev/null || fail "backups need the program mariadb-backup; install it on all hosts"
     write_settings candidate.cnf
 }
 
@@ -112,8 +120,21 @@ requires_tls() {
     if [ -n "${HOLDFAST_TLS_CA:-}" ] && grep -q . "$HOLDFAST_FILES/plaintext_members"; then echo 0; else echo 1; fi
 }
 
-# Every start is read-only and replicates nothing.
+# A restore replaces the server's files, so the server cannot be the instance's main process.
 start() {
+    trap 'kill "$server" 2>/dev/null; wait "$server" && archive_logs all; exit' TERM INT
+    keep_archiving &
+    while :; do
+        if [ -d db.ready ]; then rm -rf db && mv db.ready db; fi
+        sh "$HOLDFAST_FILES/run.sh" run_server &
+        server=$!
+        wait "$server" || exit
+        [ -d db.ready ] || exit 0
+    done
+}
+
+# Every start is read-only and replicates nothing.
+run_server() {
     command -v mariadbd >/dev/null || fail "MariaDB is not installed, or not in \`base\`"
     : >empty.cnf
     mariadbd --defaults-file="$PWD/empty.cnf" --print-defaults >/dev/null ||
@@ -351,6 +372,7 @@ promote() {
     create_accounts
     keep_password
     await_replicas
+    record_term
     sql 'set global read_only = 0'
     alter_events SLAVESIDE_DISABLED enable
 }
@@ -378,6 +400,7 @@ attach() {
             fail "$(replica_status Last_IO_Error)"
         sleep 0.02
     done
+    record_term
 }
 
 # Runs the statements on standard input.
@@ -474,7 +497,6 @@ END
     $where mariadb-dump --max-statement-time=0 --all-databases --single-transaction --routines --events --hex-blob --dump-history \
         --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos "$@"
 }
-dump() { dump_all locally >"$HOLDFAST_BACKUP_FILE"; }
 
 # A restore drill reads every row.
 check() {
@@ -491,6 +513,7 @@ metrics() {
 
 replace_data() {
     mark_incomplete
+    forget_logs
     # A row is larger in a dump than it was in the statement that wrote it.
     [ -s packet_limit ] || sql 'select @@global.max_allowed_packet' >packet_limit
     sql 'set global max_allowed_packet = 1073741824'
@@ -504,13 +527,7 @@ replace_data() {
     } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
     sql "set global max_allowed_packet = $(cat packet_limit); flush no_write_to_binlog engine logs"
     rm packet_limit
-    touch member
-    rm incomplete
-}
-
-load() {
-    await_server
-    [ -e member ] || replace_data "$HOLDFAST_BACKUP_FILE"
+    finish_data
 }
 
 "$@"

@@ -47,7 +47,7 @@ put_in_spool() {
     sync "$spool"
 }
 
-# A backup is a tar file of base.tar.gz, pg_wal.tar.gz and an OID.tar.gz for each tablespace.
+# A backup is an uncompressed tar stream of the data directory, with its WAL, and with each tablespace in place of its link.
 dump() {
     read -r spool <"$HOLDFAST_FILES/spool"
     if [ -n "$spool" ]; then
@@ -55,10 +55,31 @@ dump() {
         until [ "$(sql 'show archive_mode')" = always ]; do sleep 1; done
         echo "archive_from=$(archive_prefix)$(control "Latest checkpoint's REDO WAL file")"
     fi
-    rm -rf dump
-    pg_basebackup -d "$LOCAL user=postgres" -D dump --format tar --gzip --checkpoint fast --no-manifest --no-sync
-    tar -C dump -cf "$HOLDFAST_BACKUP_FILE" .
-    rm -rf dump
+    rm -rf dump dumped
+    tablespaces=$(list_tablespaces "$LOCAL")
+    [ -z "$tablespaces" ] || { dump_with_tablespaces; return; }
+    # The WAL comes last in the stream. The session's slot keeps it until then.
+    psql -XAtq -v ON_ERROR_STOP=1 -o /dev/null -d "$LOCAL $SESSION replication=database" \
+        -c "select pg_create_physical_replication_slot('holdfast_backup_$$', true, true)" -c '\! sh "$HOLDFAST_FILES/run.sh" stream_base'
+    rm dumped 2>/dev/null
+}
+
+stream_base() {
+    pg_basebackup -d "$LOCAL user=postgres" -D - --format tar --wal-method fetch --checkpoint fast --no-manifest >"$HOLDFAST_BACKUP_FILE"
+    touch dumped
+}
+
+# pg_basebackup writes several tablespaces only to a directory.
+dump_with_tablespaces() {
+    set --
+    while read -r oid location; do
+        set -- "$@" --tablespace-mapping "$(tablespace_mapping "$location" "$HOLDFAST_DATA/dump/$oid")"
+    done <<END
+$tablespaces
+END
+    trap 'rm -rf dump' EXIT
+    pg_basebackup -d "$LOCAL user=postgres" -D dump/base --checkpoint fast --no-manifest --no-sync "$@"
+    tar -C dump/base -chf - . >"$HOLDFAST_BACKUP_FILE"
 }
 
 load() {
@@ -67,27 +88,32 @@ load() {
     [ ! -d pgdata.new/pg_tblspc ] || chmod 700 pgdata.new/pg_tblspc
     erase pgdata.new
     mkdir -m 700 pgdata.new
-    # The example file postgres.toml of earlier releases wrote only base.tar.gz.
-    if [ "$(od -An -N2 -tx1 "$HOLDFAST_BACKUP_FILE" | tr -d ' ')" = 1f8b ]; then
-        tar -xzf "$HOLDFAST_BACKUP_FILE" -C pgdata.new
+    if [ -p "$HOLDFAST_BACKUP_FILE" ] || [ "$(od -An -N2 -tx1 "$HOLDFAST_BACKUP_FILE" | tr -d ' ')" != 1f8b ]; then
+        # Only GNU tar reads that variable.
+        { TAR_OPTIONS='--blocking-factor=1024 --read-full-records' tar -xf - -C pgdata.new; cat >/dev/null; } <"$HOLDFAST_BACKUP_FILE"
+        check_complete
     else
-        unpack base pgdata.new
-        unpack pg_wal pgdata.new/pg_wal
-        for oid in $(tar -tf "$HOLDFAST_BACKUP_FILE" | sed -n 's|^\./\([0-9]*\)\.tar\.gz$|\1|p'); do
-            location=$(tablespace_directory "$oid" "")
-            rm -rf "pgdata.new/pg_tblspc/$oid"
-            ln -s "$location" "pgdata.new/pg_tblspc/$oid"
-            unpack "$oid" "$location"
-        done
-        rm -f pgdata.new/tablespace_map
+        # The example file postgres.toml of earlier releases wrote only base.tar.gz.
+        tar -xzf "$HOLDFAST_BACKUP_FILE" -C pgdata.new
     fi
+    [ ! -e pgdata.new/base.tar.gz ] || unpack_members
+    chmod 700 pgdata.new
+    for directory in pgdata.new/pg_tblspc/*; do
+        [ -d "$directory" ] && [ ! -L "$directory" ] || continue
+        location=$(tablespace_directory "${directory##*/}" "")
+        mkdir -p "${location%/*}"
+        mv "$directory" "$location"
+        ln -s "$location" "$directory"
+    done
+    rm -f pgdata.new/tablespace_map
     adopt_version pgdata.new
     [ "$(cat pgdata.new/PG_VERSION)" = "$(major_version)" ] ||
         fail "the backup is of PostgreSQL $(cat pgdata.new/PG_VERSION), but the programs are of $(major_version)"
     rm -rf wal pgdata.new/standby.signal
     mkdir wal
+    touch wal/.names
     if [ -n "${HOLDFAST_RESTORE_TO:-}" ]; then replay_archive; else recover || fail "the replay has failed"; fi
-    rm -rf wal
+    rm -rf wal requested
     unlink_dropped_tablespaces
     check_prepared_transactions
     # The copy is a database of its own, with the passwords of its own secrets.
@@ -105,22 +131,34 @@ check() {
         from pg_database where not datistemplate"
 }
 
-unpack() {
-    mkdir -p "$2"
-    chmod 700 "$2"
-    tar -xOf "$HOLDFAST_BACKUP_FILE" "./$1.tar.gz" | tar -xzf - -C "$2"
+# Before version 3 of this recipe, a backup held base.tar.gz, pg_wal.tar.gz and an OID.tar.gz for each tablespace.
+unpack_members() {
+    for member in pgdata.new/base.tar.gz pgdata.new/pg_wal.tar.gz pgdata.new/[0-9]*.tar.gz; do
+        [ -e "$member" ] || continue
+        name=$(basename "$member" .tar.gz)
+        case $name in
+            base) directory=pgdata.new ;;
+            pg_wal) directory=pgdata.new/pg_wal ;;
+            *) directory=pgdata.new/pg_tblspc/$name && rm -rf "$directory" ;;
+        esac
+        mkdir -p "$directory"
+        chmod 700 "$directory"
+        tar -xzf "$member" -C "$directory"
+        rm "$member"
+    done
 }
 
 last_term() { printf '%s\n' "$1" | awk '/^# Promoted/ { term = $NF } END { print term + 0 }'; }
 
-# Links the archived files of the newest timeline that descends from the backup, and of its ancestors, into `wal`.
+# Lists the archived files of the newest timeline that descends from the backup, and of its ancestors, in `wal/.names`. Each line has
+# the name that the server asks for, and that in the archive.
 select_lineage() {
     base=$(cat /dev/null "$(history_file pgdata.new)" 2>/dev/null) || true
     newest=$base
-    own=$HOLDFAST_ARCHIVE/$(archive_prefix pgdata.new)
-    for file in "$own"[0-9]*.history-*; do
-        [ -e "$file" ] || continue
-        history=$(gzip -dc <"$file")
+    own=$(archive_prefix pgdata.new)
+    histories=$(archived_names | grep "^${own}[0-9].*\.history-") || true
+    for file in $histories; do
+        history=$(gzip -dc <"$(archived "$file")")
         case $history in
             "$newest"*) newest=$history ;;
             "$base"*) [ "$(last_term "$history")" -le "$(last_term "$newest")" ] || newest=$history ;;
@@ -128,41 +166,53 @@ select_lineage() {
     done
     ids=0
     for file in pgdata.new/pg_wal/*.history; do ids="$ids $(history_id "$file")"; done
-    for file in "$own"[0-9]*.history-*; do
-        [ -e "$file" ] || continue
-        case $newest in "$(gzip -dc <"$file")"*) ids="$ids ${file##*-}" ;; esac
+    for file in $histories; do
+        case $newest in "$(gzip -dc <"$(archived "$file")")"*) ids="$ids ${file##*-}" ;; esac
     done
-    for id in $ids; do
-        for file in "$own"[0-9]*-"$id"; do
-            name=${file#"$own"}
-            [ ! -e "$file" ] || ln -sf "$file" "wal/${name%-*}"
-        done
-    done
+    archived_names | grep "^${own}[0-9]" |
+        awk -F - -v ids=" $ids " -v start=$((${#own} + 1)) 'index(ids, " " $2 " ") { print substr($1, start), $0 }' >wal/.names
+}
+
+archived_as() { awk -v name="$1" '$1 "" == name "" { print $2; found = 1; exit } END { exit !found }' wal/.names; }
+
+# Prints a file of the WAL. One in `wal` has been edited (relocate.sh).
+read_wal() {
+    [ ! -f "wal/$1" ] || { gzip -dc <"wal/$1"; return; }
+    archived_name=$(archived_as "$1") || return
+    gzip -dc <"$(archived "$archived_name")" && release_archived "$archived_name"
+}
+
+# The server's restore_command: NAME PATH. The next segments are fetched while it replays this one.
+restore_wal() {
+    case $1 in *.history) ;; *) for next in $(grep -A 3 "^$1 " wal/.names | cut -d ' ' -f 2); do request_archived "$next"; done ;; esac
+    read_wal "$1" >"pgdata.new/$2" || { rm -f "pgdata.new/$2"; exit 1; }
+    echo "$1" >>wal/.restored
 }
 
 # Prints the time in the header of an archived file, in seconds.
-written_at() { od -An -j4 -N4 -tu4 "$1" | tr -d ' '; }
+written_at() { od -An -j4 -N4 -tu4 "$(archived "$1")" | tr -d ' '; }
 
 utc() { date -u -d "@$1" '+%F %T'; }
 
 # Prints when the data of the first upgrade after the backup was promoted, if there was one. That began its second timeline.
 upgraded_at() {
-    for file in "$HOLDFAST_ARCHIVE"/v*.00000002.history-*; do
-        case $file in "$own"[0-9]*) ;; *) [ ! -e "$file" ] || written_at "$file" ;; esac
-    done | sort -n | head -n 1
+    for file in $(later_versions | grep '\.00000002\.history-'); do written_at "$file"; done | sort -n | head -n 1
 }
 
+later_versions() { archived_names | grep ^v | grep -v "^${own}[0-9]"; }
+
 replay_archive() {
+    open_archive
     select_lineage
-    timeline=$(cd wal && printf '%s\n' * | sed -n 's/\.history$//p' | tail -n 1)
+    timeline=$(cut -d ' ' -f 1 wal/.names | sed -n 's/\.history$//p' | tail -n 1)
     set -- -c "recovery_target_timeline=$([ -z "$timeline" ] && echo latest || echo $((0x$timeline)))"
-    last=$(cd wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
+    last=$(cut -d ' ' -f 1 wal/.names | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
     if [ "$HOLDFAST_RESTORE_TO" != latest ]; then
         time=$(date -u -d "@${HOLDFAST_RESTORE_TO%???}" '+%Y-%m-%d %H:%M:%S').${HOLDFAST_RESTORE_TO#"${HOLDFAST_RESTORE_TO%???}"}999+00
         ! recover "$@" -c "recovery_target_time=$time" -c recovery_target_action=promote || return 0
         grep -q 'recovery ended before configured recovery target' recovery.log || fail "the replay has failed"
         # The last segment may have been uploaded long after it was closed, with later ones still waiting.
-        closed=$([ -z "$last" ] || written_at "wal/$last")
+        closed=$([ -z "$last" ] || written_at "$(archived_as "$last")")
         upgraded=$(upgraded_at)
         if [ -n "$upgraded" ] && [ "${closed:-0}" -le "$upgraded" ]; then
             # Nothing was committed between the end of this WAL and the promotion of the upgraded data.
@@ -172,11 +222,8 @@ replay_archive() {
             fail "the archive ends at $(utc "$closed"); restore to that time, or to \`latest\`"
         fi
     fi
-    if [ "$HOLDFAST_RESTORE_TO" = latest ]; then
-        for file in "$HOLDFAST_ARCHIVE"/v*; do
-            case $file in "$own"[0-9]* | */v\*) continue ;; esac
-            fail "the database was upgraded after this backup; restore a later backup, or to a time before the upgrade"
-        done
+    if [ "$HOLDFAST_RESTORE_TO" = latest ] && later_versions >/dev/null; then
+        fail "the database was upgraded after this backup; restore a later backup, or to a time before the upgrade"
     fi
     recover "$@" || fail "the replay has failed"
     # Replay ends quietly at the first missing segment.
@@ -195,7 +242,7 @@ recover() {
         echo 'update pg_catalog.pg_subscription set subenabled = false' | postgres --single -D pgdata.new -c config_file="$HOLDFAST_DATA/config/postgresql.conf" \
             $(echo "$limits" | limit_options) -c hot_standby=off -c archive_mode=off -c lc_messages=C -c log_min_messages=log \
             -c log_error_verbosity=default -c synchronous_commit=local -c default_transaction_read_only=off -c exit_on_error=on \
-            -c 'restore_command=test -e ../wal/%f && gzip -dc <../wal/%f >%p && echo %f >>../wal/.restored' \
+            -c 'restore_command=sh "$HOLDFAST_FILES/run.sh" restore_wal %f %p' \
             "$@" template1 >recovery.log 2>&1 && status=0 || status=$?
         chmod 700 pgdata.new/pg_tblspc
         if [ "$status" != 0 ] && relocate_new_tablespace; then continue; fi

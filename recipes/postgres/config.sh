@@ -142,7 +142,7 @@ port = $PORT
 unix_socket_directories = '$HOLDFAST_DATA'
 unix_socket_permissions = 0700
 cluster_name = 'i$HOLDFAST_INSTANCE'
-primary_conninfo = '$(echo "${upstream:+$upstream user=postgres dbname=postgres}" | sed "s/'/''/g")'
+primary_conninfo = '$(echo "${upstream:+$upstream$BINDING user=postgres dbname=postgres}" | sed "s/'/''/g")'
 primary_slot_name = '$slot'
 synchronous_standby_names = '$synchronous'
 $([ -n "$upstream" ] || printf '%s\n' "max_standby_streaming_delay = 0" "max_standby_archive_delay = 0")

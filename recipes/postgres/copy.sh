@@ -133,17 +133,22 @@ set_aside() {
     mv pgdata "$aside"
 }
 
+list_tablespaces() {
+    query "$1" "select oid || ' ' || pg_tablespace_location(oid) from pg_tablespace where pg_tablespace_location(oid) like '/%'"
+}
+
+tablespace_mapping() { echo "$(echo "$1" | sed 's/=/\\=/g')=$(echo "$2" | sed 's/=/\\=/g')"; }
+
 # Copies a server to pgdata.new.
 fetch() {
     server=$1
     erase pgdata.new
-    tablespaces=$(query "$server" "
-        select oid || ' ' || pg_tablespace_location(oid) from pg_tablespace where pg_tablespace_location(oid) like '/%'")
+    tablespaces=$(list_tablespaces "$server")
     set --
     while read -r oid location; do
         [ -n "$oid" ] || continue
         target=$(tablespace_directory "$oid" "${location%/holdfast-*}")
-        set -- "$@" --tablespace-mapping "$(echo "$location" | sed 's/=/\\=/g')=$(echo "$target" | sed 's/=/\\=/g')"
+        set -- "$@" --tablespace-mapping "$(tablespace_mapping "$location" "$target")"
     done <<END
 $tablespaces
 END

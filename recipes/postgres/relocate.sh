@@ -55,11 +55,11 @@ locate_byte() {
     fi
     number=$(printf %08X%08X $((position >> 32)) $(((position & 0xFFFFFFFF) / segment_size)))
     # The replay prefers the newest timeline, and the archive to the backup's own WAL.
-    name=$(printf '%s\n' wal/*"$number" pgdata.new/pg_wal/*"$number" | sed 's|.*/||' | grep -Ex '[0-9A-F]{24}' | sort | tail -n 1)
+    name=$({ cut -d ' ' -f 1 wal/.names; ls pgdata.new/pg_wal; } | grep -Ex "[0-9A-F]{8}$number" | sort | tail -n 1)
     file=wal/.edited/$name
     offset=$((position % segment_size))
     [ ! -f "$file" ] || return 0
-    if [ -f "wal/$name" ]; then gzip -dc <"wal/$name" >"$file"; else cp "pgdata.new/pg_wal/$name" "$file"; fi
+    read_wal "$name" >"$file" || cp "pgdata.new/pg_wal/$name" "$file"
 }
 
 # Prints a number of the record's bytes from an offset. The record is shorter than a page.

@@ -7,6 +7,7 @@
 #   limits      the limits that the server was started with (config.sh)
 #   upstream    the server to replicate from; empty while fenced
 #   streamed    exists once the running server has had an upstream
+#   unbound     exists while the primary may lack a certificate of the user's (server.sh)
 #   fenced_at   the position of a fenced server that accepts no connections
 #   promoted    exists from the request for a promotion until the next start as a standby
 #   promoting   exists until the new timeline's history is complete
@@ -35,6 +36,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/copy.sh"
 # shellcheck source=recipes/postgres/backup.sh
 . "$HOLDFAST_FILES/backup.sh"
+# shellcheck source=recipes/postgres/stream.sh
+. "$HOLDFAST_FILES/stream.sh"
 # shellcheck source=recipes/postgres/relocate.sh
 . "$HOLDFAST_FILES/relocate.sh"
 # shellcheck source=recipes/postgres/upgrade.sh

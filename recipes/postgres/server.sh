@@ -5,7 +5,14 @@ SLOT=holdfast_$HOLDFAST_INSTANCE
 LOCAL="host='$HOLDFAST_DATA' port=$PORT"
 # The options for a connection to an instance that has a certificate from the cluster.
 VERIFY=${HOLDFAST_TLS_CA:+" sslmode=verify-ca sslrootcert='$HOLDFAST_TLS_CA'"}
-PRIMARY="host=${PRIMARY_HOST:-} port=${PRIMARY_PORT:-}${PRIMARY_TLS:+$VERIFY}"
+# A certificate of the user's may name no member. With channel binding, the server proves that it has both that certificate's key
+# and the password. That needs SCRAM, and a primary that already has the certificate (`note_binding`).
+BINDING=
+if [ -n "${PARAMETER_TLS_CERTIFICATE:-}" ] && [ -z "${PARAMETER_SOURCE:-}" ] && [ ! -e unbound ] &&
+    ! printf '%s\n' "${PARAMETER_SETTINGS:-}" | grep -qix 'password_encryption md5'; then
+    BINDING=" channel_binding=require"
+fi
+PRIMARY="host=${PRIMARY_HOST:-} port=${PRIMARY_PORT:-}${PRIMARY_TLS:+$VERIFY}$BINDING"
 # No default of the server, a role or a database may fail, block or mislead the recipe's own statements.
 SESSION_OPTIONS="-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c idle_in_transaction_session_timeout=0 \
 -c synchronous_commit=local -c default_transaction_read_only=off -c default_transaction_isolation=read\\\\ committed \
@@ -106,6 +113,7 @@ supervise() {
     certificate_sum >certificate_checked
     touch left
     : >upstream
+    [ -n "$PARAMETER_TLS_CERTIFICATE" ] || touch unbound
     carry_altered_settings
     accept_config || [ -d config ] || until [ -d config ]; do sleep 1; done
     keep_up &
@@ -166,6 +174,7 @@ keep_up() {
 
 upkeep() {
     expire_discarded_data
+    note_binding
     [ ! -e incomplete ] && [ ! -e promoting ] && [ "$(server_state)" = accepting ] || return 0
     if [ -e leading ] || [ ! -e pgdata/standby.signal ]; then
         keep_member_slots
@@ -173,6 +182,18 @@ upkeep() {
     elif [ -s upstream ]; then
         adopt_password "$(cat upstream)"
         mirror_slots
+    fi
+}
+
+# A member that has run without a certificate of the user's requires channel binding once its primary has offered that.
+note_binding() {
+    if [ -z "$PARAMETER_TLS_CERTIFICATE" ] || [ -n "$PARAMETER_SOURCE" ]; then
+        touch unbound
+    elif [ -e unbound ] && [ -d config ]; then
+        server=$(cat upstream)
+        query "${server:-host=$HOLDFAST_ADDRESS port=$PORT} channel_binding=require" select >/dev/null 2>&1 || return 0
+        rm unbound
+        sh "$HOLDFAST_FILES/run.sh" configure
     fi
 }
 

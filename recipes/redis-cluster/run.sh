@@ -251,17 +251,18 @@ reconfigure() {
 dump() {
     before=$(ranges)
     consistent || ! grep -q 'slots are open' cluster.log || fail "slots are being moved"
-    redis --rdb backup.rdb
+    { echo "$before" | paste -s -d " " - && redis --rdb -; } >"$HOLDFAST_BACKUP_FILE"
     [ "$(ranges)" = "$before" ] || fail "slots were moved during the dump"
-    echo "$before" | paste -s -d " " - | cat - backup.rdb >"$HOLDFAST_BACKUP_FILE"
-    rm backup.rdb
 }
 
 load() {
     await_server
-    # shellcheck disable=SC2046 # two words per range
-    [ "$(slots)" != 0 ] || redis cluster addslotsrange $(head -n 1 "$HOLDFAST_BACKUP_FILE")
-    tail -n +2 "$HOLDFAST_BACKUP_FILE" | load_rdb
+    {
+        read -r owned_slots
+        # shellcheck disable=SC2086 # two words per range
+        [ "$(slots </dev/null)" != 0 ] || redis cluster addslotsrange $owned_slots </dev/null
+        load_rdb
+    } <"$HOLDFAST_BACKUP_FILE"
     bootstrap
 }
 

@@ -187,7 +187,7 @@ END
     replicate "${primary% *}" "${primary#* }"
 }
 
-dump() { redis --rdb "$HOLDFAST_BACKUP_FILE"; }
+dump() { redis --rdb - >"$HOLDFAST_BACKUP_FILE"; }
 
 load() {
     await_server

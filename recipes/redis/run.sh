@@ -148,7 +148,7 @@ reconfigure() {
     printf '%s\n' "acl setuser default resetpass $(quoted ">$SECRET_PASSWORD")" | run_all
 }
 
-dump() { redis --rdb "$HOLDFAST_BACKUP_FILE"; }
+dump() { redis --rdb - >"$HOLDFAST_BACKUP_FILE"; }
 
 load() {
     await_server

@@ -154,6 +154,8 @@ await_server() { until [ "$(info loading 2>/dev/null)" = 0 ]; do sleep 0.1; done
 # Loads an RDB file from standard input. A restart reads only the append-only file, so that is rewritten.
 load_rdb() {
     cat >dump.rdb
+    # A pipe also ends if the agent dies.
+    [ -f "$HOLDFAST_BACKUP_FILE" ] || fail "the backup's transfer was interrupted"
     redis debug reload nosave
     redis bgrewriteaof
     while [ "$(info aof_rewrite_in_progress)$(info aof_rewrite_scheduled)" != 00 ]; do sleep 0.1; done

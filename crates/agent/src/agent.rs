@@ -22,6 +22,7 @@ mod leases;
 mod observations;
 mod reconcile;
 mod report;
+mod reserve;
 mod restarts;
 mod sandboxes;
 mod secrets;
@@ -418,6 +419,7 @@ impl Agent {
             utilization: None,
             accepts_partial: true,
             renews_certificates: true,
+            backs_up_volumes: true,
             driver_errors: Default::default(),
             agent_epoch: self.host.agent_epoch,
         }

@@ -58,6 +58,15 @@ pub fn is_full_error(error: &io::Error) -> bool {
     )
 }
 
+/// The bytes that any user can still write to the file system that has or will have `path`, and its size.
+pub fn space(path: &Path) -> Option<(u64, u64)> {
+    let disk = path.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    Some((
+        disk.f_bavail.saturating_mul(disk.f_frsize),
+        disk.f_blocks.saturating_mul(disk.f_frsize),
+    ))
+}
+
 /// Fails if `bytes` more would fill the file system that has or will have `path`. One that reports no size passes.
 /// Blocks.
 pub fn require_space(path: &Path, bytes: u64) -> Result<(), PrepareError> {

@@ -1,11 +1,12 @@
 //! The agent's side of a sandbox: a place with its own address and file system in which one start runs.
 //!
-//! The agent still renders files, keeps logs and transfers backups in its own data directory. A [`Sandbox`] copies
-//! them in or out (`files`, `logs`), and runs probes and hooks inside.
+//! The agent still renders files and keeps logs in its own data directory. A [`Sandbox`] copies them in or out (`files`,
+//! `logs`), streams backups (`backups`), and runs probes and hooks inside.
 //!
 //! While the driver cannot reach its backend, a command waits instead of failing. An outage of the Kubernetes API
 //! server would otherwise fail every probe, and controllers would fail over from healthy primaries.
 
+mod backups;
 mod files;
 mod logs;
 
@@ -29,6 +30,8 @@ use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_tail};
 use crate::command_runner::{CommandRunner, OutputSink};
 use crate::expand::expand_command;
 use crate::store::InstancePaths;
+
+pub use backups::Streaming;
 
 /// Delay before a call to the driver is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -39,6 +39,7 @@ pub(crate) use self::status::{cluster_notices, cluster_problems};
 use self::upload::Uploader;
 use crate::config::SnapshotsConfig;
 use crate::snapshotter::{FORK_ADVICE, Snapshotter};
+pub(crate) use base::has_schedule;
 
 /// Number of intervals without an upload after which a follower uploads.
 const FOLLOWER_DELAY: u32 = 3;
@@ -158,7 +159,7 @@ pub(crate) fn register(
         "Bytes of the Raft logs that this node uploaded to the repository",
         metrics.sent_bytes.clone(),
     );
-    let Some(snapshotter) = snapshotter.filter(|_| settings.archive) else {
+    let Some(snapshotter) = snapshotter.filter(|_| settings.archives()) else {
         return;
     };
     let archiver = Arc::new(Archiver {

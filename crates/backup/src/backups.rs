@@ -4,7 +4,8 @@
 //! calls [`Backups::finish`] until that succeeds. This module keeps no durable state outside the repository,
 //! so any controller can take over any step.
 //!
-//! - `transfer` moves parts between agents and the repository, under the snapshot scheduler's permits.
+//! - `upload` and `download` move parts between agents and the repository, under the snapshot scheduler's permits.
+//! - `choice` selects the backup for a time.
 //! - `archive` stores the files of continuous archives.
 //! - `specs` adds the service's specifications to them.
 //! - `authorize` decides who may transfer a part.
@@ -14,9 +15,12 @@
 mod archive;
 mod authorize;
 mod catalog;
+mod choice;
+mod download;
 mod retention;
 mod specs;
 mod transfer;
+mod upload;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,10 +44,32 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::Shared;
 use crate::snapshotter::Snapshotter;
 use crate::status::repository_status;
+pub(crate) use catalog::list_in;
+pub use choice::{RestorePoint, base_backup, restore_point};
 
 /// Starts a backup or a restore drill of a service, given its namespace and name.
 pub type StartBackup =
     Box<dyn Fn(String, String) -> BoxFuture<'static, Result<v1::Operation, ServerError>> + Send + Sync>;
+
+/// Replaces a service's data by one of its backups, with the archive up to a time.
+pub type StartRestore =
+    Box<dyn Fn(v1::Backup, u64) -> BoxFuture<'static, Result<(), ServerError>> + Send + Sync>;
+
+/// A backup whose parts have all been uploaded.
+pub struct Finished {
+    /// As `NAMESPACE/SERVICE/ID`.
+    pub name: String,
+    /// The specification to restore it with.
+    pub spec: v1::Spec,
+    /// The component and the shard of each part.
+    pub parts: Vec<(String, u32)>,
+    /// When it started, in Unix milliseconds.
+    pub started_wall_ms: u64,
+    /// See [`repository::Archive::generation`].
+    pub generation: u64,
+    /// Whether no user has requested it.
+    pub is_scheduled: bool,
+}
 
 /// What backups need from the orchestrator.
 pub struct Orchestrator {
@@ -51,6 +77,8 @@ pub struct Orchestrator {
     pub start_backup: StartBackup,
     /// Returns the restore drill in progress, or else starts one.
     pub start_drill: StartBackup,
+    /// Starts a restore in place.
+    pub start_restore: StartRestore,
     /// Shows which services were created from a backup.
     pub services: Box<dyn Services<WatchStream = RpcStream<v1::ServiceView>>>,
     /// Shows which of those are still loading it.
@@ -98,16 +126,10 @@ pub(crate) fn register(
 }
 
 impl Backups {
-    /// Writes the manifest of the backup `NAMESPACE/SERVICE/ID`, whose parts have all been uploaded, and applies
-    /// retention. Idempotent.
-    pub async fn finish(
-        self: Arc<Self>,
-        name: String,
-        spec: v1::Spec,
-        parts: Vec<(String, u32)>,
-        started_wall_ms: u64,
-    ) -> Result<(), Status> {
-        let name = parse_name(&name)?;
+    /// Writes the manifest of a backup, and applies retention. Idempotent.
+    pub async fn finish(self: Arc<Self>, finished: Finished) -> Result<(), Status> {
+        let Finished { spec, parts, .. } = finished;
+        let name = parse_name(&finished.name)?;
         let parts = parts
             .iter()
             .map(|(component, shard)| PartId::new(component, *shard));
@@ -117,7 +139,9 @@ impl Backups {
         let space = self.core.find_key_space(&space).await?.id.0;
         let manifest = BackupManifest {
             space,
-            started_wall_ms,
+            started_wall_ms: finished.started_wall_ms,
+            generation: finished.generation,
+            is_scheduled: finished.is_scheduled,
             finished_wall_ms: self.core.raft().time_ms(),
             spec: spec.encode_to_vec().into(),
             parts: Vec::new(),
@@ -136,14 +160,15 @@ impl Backups {
             tracing::info!(backup = %name, "completed backup");
         }
         // The backup is complete even if this fails, and the next one applies retention again.
-        let keep = spec.backup.map_or(0, |policy| policy.keep as usize);
+        let settings = spec.backup.unwrap_or_default();
         let parts = spec
             .components
             .iter()
             .filter_map(|component| component.spec.as_ref());
         let retain_ms = parts.filter_map(|part| Some(part.archive?.retain_ms)).max();
         let policy = retention::Policy {
-            keep,
+            keep: settings.keep as usize,
+            is_default_schedule: settings.every_ms == 0,
             restorable_since_ms: retain_ms
                 .map(|retain_ms| self.core.raft().time_ms().saturating_sub(retain_ms)),
         };
@@ -154,15 +179,26 @@ impl Backups {
         Ok(())
     }
 
-    /// Returns a service's latest backup with its specification, or `None` if it has none.
-    pub async fn latest(&self, namespace: String, name: String) -> Result<Option<v1::Backup>, Status> {
-        match catalog::list(self, v1::ServiceRequest { namespace, name })
-            .await?
-            .last()
-        {
-            Some(last) => catalog::get(self, parse_name(&last.name)?, 0).await.map(Some),
-            None => Ok(None),
-        }
+    /// Returns the service's own backup that comes closest to a time, with its specification, and the time to replay it to.
+    pub async fn closest(
+        &self,
+        namespace: String,
+        name: String,
+        wall_ms: u64,
+    ) -> Result<Option<(v1::Backup, u64)>, Status> {
+        let mut listed = catalog::list(self, v1::ServiceRequest { namespace, name }).await?;
+        listed.retain(|backup| backup.is_own);
+        let Some(chosen) = base_backup(&listed, wall_ms) else {
+            return Ok(None);
+        };
+        let backup = catalog::get(self, parse_name(&chosen.name)?, 0).await?;
+        let to_wall_ms = restore_point(&backup, wall_ms).replay_to_ms;
+        Ok(Some((backup, to_wall_ms)))
+    }
+
+    /// Returns a backup with its specification.
+    pub async fn get(&self, name: &str) -> Result<v1::Backup, Status> {
+        catalog::get(self, parse_name(name)?, 0).await
     }
 
     fn snapshotter(&self) -> Result<&Arc<Snapshotter>, Status> {
@@ -244,21 +280,41 @@ impl Backups {
     async fn restores(&self) -> Result<Vec<(String, String)>, Status> {
         let mut restores = Vec::new();
         for view in self.services().await? {
-            let Some(spec) = view.spec.filter(|spec| !spec.restore_from.is_empty()) else {
+            let sources = sources_of(&view);
+            if sources.is_empty() {
                 continue;
-            };
-            let service = format!("{}/{}", view.namespace, view.name);
+            }
             let request = Request::new(v1::ServiceRequest {
-                namespace: view.namespace,
-                name: view.name,
+                namespace: view.namespace.clone(),
+                name: view.name.clone(),
             });
-            let topology = unless_not_found(self.orchestrator.groups.topology(request).await)?;
-            if topology.is_some_and(|topology| is_loading(&spec, &topology.groups)) {
-                restores.push((spec.restore_from, service));
+            let is_pending = match view.spec.as_ref().filter(|spec| !spec.components.is_empty()) {
+                Some(spec) => {
+                    let topology = unless_not_found(self.orchestrator.groups.topology(request).await)?;
+                    topology.is_some_and(|topology| is_loading(spec, &topology.groups))
+                }
+                None => {
+                    let view = unless_not_found(self.orchestrator.services.get(request).await)?;
+                    view.is_some_and(|view| {
+                        view.instances.is_empty() || view.instances.iter().any(|instance| !instance.ran)
+                    })
+                }
+            };
+            if is_pending {
+                let service = format!("{}/{}", view.namespace, view.name);
+                restores.extend(sources.into_iter().map(|backup| (backup, service.clone())));
             }
         }
         Ok(restores)
     }
+}
+
+/// The backups from which a service was created or restored.
+fn sources_of(view: &v1::ServiceView) -> Vec<String> {
+    let created = view.spec.iter().map(|spec| &spec.restore_from);
+    let restored = view.service.iter().flat_map(|service| &service.restore);
+    let all = created.chain(restored.map(|restore| &restore.backup));
+    all.filter(|name| !name.is_empty()).cloned().collect()
 }
 
 /// Whether a component with a `load` hook has no groups yet, or one that is bootstrapping.
@@ -316,6 +372,19 @@ impl backups_server::Backups for Service {
         into_rpc_result((self.0.orchestrator.start_drill)(namespace, name).await)
     }
 
+    async fn restore(&self, request: Request<v1::RestoreBackupRequest>) -> RpcResult<v1::Backup> {
+        let request = request.into_inner();
+        let backup = self.0.get(&request.backup).await?;
+        if !backup.complete {
+            return Err(Status::failed_precondition(format!(
+                "backup {} is not complete",
+                backup.name
+            )));
+        }
+        (self.0.orchestrator.start_restore)(backup.clone(), request.restore_to_wall_ms).await?;
+        Ok(Response::new(backup))
+    }
+
     async fn list(&self, request: Request<v1::ServiceRequest>) -> RpcResult<v1::ListBackupsResponse> {
         let backups = catalog::list(&self.0, request.into_inner()).await?;
         Ok(Response::new(v1::ListBackupsResponse { backups }))
@@ -338,7 +407,7 @@ impl backups_server::Backups for Service {
         &self,
         request: Request<Streaming<v1::UploadBackupRequest>>,
     ) -> RpcResult<Self::UploadStream> {
-        Ok(Response::new(transfer::upload(
+        Ok(Response::new(upload::upload(
             self.0.clone(),
             auth::current()?,
             request.into_inner(),
@@ -346,7 +415,7 @@ impl backups_server::Backups for Service {
     }
 
     async fn download(&self, request: Request<v1::BackupPartRequest>) -> RpcResult<Self::DownloadStream> {
-        Ok(Response::new(transfer::download(
+        Ok(Response::new(download::download(
             self.0.clone(),
             auth::current()?,
             request.into_inner(),

@@ -36,7 +36,8 @@ pub struct SnapshotsConfig {
     /// Default: 16.
     pub uploads_max: usize,
     /// Number of most recent snapshot sets that garbage collection keeps. The cluster's snapshot schedule can
-    /// override it, and a namespace's schedule can raise it. Must be at least 1. Default: 24.
+    /// override it, and a namespace's schedule can raise it. Must be at least 1. Default: 24, and with the log archive
+    /// also all sets of the last 7 days.
     pub keep_last: usize,
     /// Minimum snapshot size, in bytes, for a lagging replica to download its state from the repository, if a
     /// recent enough snapshot exists. The leader sends smaller states directly. A lower value causes more
@@ -46,12 +47,12 @@ pub struct SnapshotsConfig {
     /// that, the partition's snapshot starts over. A higher value lets a snapshot survive longer outages, but
     /// keeps its checkpoint on the data disk for longer. Default: 120000 (two minutes).
     pub retry_budget_ms: u64,
-    /// Encrypts new snapshots and backups with the first key of `auth.keyring`. Set it on all nodes. Encrypted ones
-    /// can be read with their key whether or not this is set. Default: false.
-    pub encrypt: bool,
-    /// Archives the committed Raft logs to the repository, so that the cluster can be restored to any time since a set.
-    /// Set it on all nodes. Default: false.
-    pub archive: bool,
+    /// Encrypts new snapshots and backups with the first key of `auth.keyring`. Encrypted ones can be read with their
+    /// key whether or not this is set. Default: true if there is a keyring.
+    pub encrypt: Option<bool>,
+    /// Archives the committed Raft logs to the repository, so that the cluster can be restored to any time since a set,
+    /// and takes a set every hour unless a schedule has an interval. Default: true if `repository` is set.
+    pub archive: Option<bool>,
     /// Interval at which each partition's log is archived, in milliseconds, from 100 to 600000. The loss of the whole
     /// cluster loses about that much time. A lower value causes more repository requests. Default: 5000.
     pub archive_interval_ms: u64,
@@ -72,15 +73,23 @@ impl Default for SnapshotsConfig {
             keep_last: defaults.retention.last,
             fetch_bytes_min: limits::FETCH_BYTES_MIN,
             retry_budget_ms: defaults.retry_budget_ms,
-            encrypt: false,
-            archive: false,
+            encrypt: None,
+            archive: None,
             archive_interval_ms: 5000,
             archive_backlog_bytes: 1 << 30,
         }
     }
 }
 
+/// How far back a cluster with the log archive can be restored, unless its retention is configured.
+const DEFAULT_HISTORY_MS: u64 = 7 * 24 * 3600 * 1000;
+
 impl SnapshotsConfig {
+    /// Whether the node archives its logs.
+    pub fn archives(&self) -> bool {
+        self.archive.unwrap_or(!self.repository.is_empty())
+    }
+
     /// Returns the key and a message for each invalid setting.
     pub fn validate(&self) -> Vec<(&'static str, String)> {
         let mut errors = Vec::new();
@@ -136,7 +145,11 @@ pub fn repository_config(config: &Config, settings: &SnapshotsConfig) -> Option<
         upload: bounds(settings.uploads_min, settings.uploads_max),
         retention: Retention {
             last: settings.keep_last,
-            ..Retention::default()
+            age_ms: if settings.archives() && settings.keep_last == Retention::default().last {
+                DEFAULT_HISTORY_MS
+            } else {
+                0
+            },
         },
         retry_budget_ms: settings.retry_budget_ms,
         ..repository::Config::default()

@@ -42,7 +42,9 @@ use tokio_util::sync::CancellationToken;
 use types::{NodeId, PartitionId};
 
 pub use access::auth_to_api;
-pub use backups::{Backups, Orchestrator, StartBackup};
+pub use backups::{
+    Backups, Finished, Orchestrator, RestorePoint, StartBackup, StartRestore, base_backup, restore_point,
+};
 use config::SnapshotsConfig;
 pub use snapshotter::{NEW_REPOSITORY_LABEL, Snapshotter, check_repository};
 
@@ -187,6 +189,13 @@ impl Hooks for BackupHooks {
             notices.push(
                 "nothing is backed up beyond the controllers' disks; set snapshots.repository".to_owned(),
             );
+        } else if self
+            .core
+            .upgrade()
+            .is_some_and(|core| !archiver::has_schedule(&core))
+            && reports.values().all(|report| !report.archives)
+        {
+            notices.push("no snapshots are scheduled, because snapshots.archive is off; run `holdfast snapshot schedule`".to_owned());
         }
         notices
     }

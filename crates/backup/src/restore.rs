@@ -160,6 +160,7 @@ pub fn restore<'a>(
             ClusterId(contents.cluster_id)
         ),
         repository: Some(source.repository()),
+        data_time_ms: source.data_time_ms,
     };
     Box::pin(async move {
         source.require_complete()?;

@@ -111,14 +111,15 @@ impl Snapshotter {
         let threads = SnapshotRuntime::start(env.blocking)
             .inspect_err(|error| tracing::error!(%error, "cannot start snapshot runtime; snapshots disabled"))
             .ok()?;
+        let has_keyring = auth.upgrade().is_some_and(|auth| auth.config().keyring.is_some());
         let reserve_bytes = config.limits.disk_reserve_bytes;
         let min_free_bytes = settings.min_free_bytes(&config.node.data_dir, reserve_bytes);
         Some(Arc::new(Snapshotter {
             scheduler: Scheduler::new(&settings, min_free_bytes),
             settings,
             auth,
-            encrypts: snapshots.encrypt,
-            archives: snapshots.archive,
+            encrypts: snapshots.encrypt.unwrap_or(has_keyring),
+            archives: snapshots.archives(),
             archiver: OnceLock::new(),
             slow_listing: Default::default(),
             cluster,

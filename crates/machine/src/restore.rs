@@ -35,7 +35,7 @@ use crate::record::audit::{self, AuditBatch, AuditOutcome, AuditRecord};
 use crate::record::auth;
 use crate::record::key::{self, Kind};
 use crate::record::meta::{self, Cluster, ClusterMap, Namespace, Node, NodeState, Partition, Replica, Site};
-use crate::record::meta::{Moves, SlotMap};
+use crate::record::meta::{LostHosts, Moves, SlotMap};
 use crate::record::session::Session;
 use crate::record::slot_set::SlotSet;
 use crate::record::snapshot::{self, SnapshotCounters};
@@ -184,6 +184,15 @@ impl Plan {
         })
     }
 
+    /// Makes the new cluster forget all hosts, and restore their services' data to a time. See [`LostHosts`].
+    pub fn without_hosts(mut self, restore_to_ms: u64) -> Plan {
+        self.cluster.lost_hosts = Some(LostHosts {
+            last_host: self.cluster.last_host,
+            restore_to_ms,
+        });
+        self
+    }
+
     /// The first node of the new cluster.
     pub fn node(&self) -> NodeId {
         FIRST_NODE
@@ -240,6 +249,12 @@ impl Plan {
         ];
         for kind in dropped {
             for (key, value) in family(view, Space::PARTITION, kind)? {
+                overlay.remove_known(key, value)?;
+            }
+        }
+        let last_lost_host = self.cluster.lost_hosts.map_or(0, |lost| lost.last_host);
+        for (key, value) in family(view, Space::PARTITION, Kind::Host)? {
+            if decode::<meta::Host>("a host", value.clone())?.id <= last_lost_host {
                 overlay.remove_known(key, value)?;
             }
         }

@@ -319,7 +319,7 @@ impl Core {
         let mut names = self.map_index.write();
         match update {
             MapUpdate::Created(cluster, created) if revision > names.revision() => {
-                Arc::make_mut(&mut names).add_created(cluster, created);
+                Arc::make_mut(&mut names).add_created(*cluster, created);
                 drop(names);
             }
             MapUpdate::Replaced(newest) if revision > names.revision() || names.map.cluster.is_none() => {

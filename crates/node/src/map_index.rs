@@ -35,7 +35,7 @@ pub(crate) enum MapUpdate {
     /// It is not newer. With its revision, which is 0 before bootstrap.
     None(u64),
     /// Only these key spaces were created. They are sorted by id.
-    Created(Cluster, Vec<Namespace>),
+    Created(Box<Cluster>, Vec<Namespace>),
     /// The whole map.
     Replaced(MapIndex),
 }
@@ -53,7 +53,10 @@ impl MapUpdate {
             Some(known) if has_only_creations(known, &stored) => {
                 let ids = known.next_namespace..stored.next_namespace;
                 let created = ids.filter_map(|id| meta::namespace(view, id).transpose());
-                Ok(MapUpdate::Created(stored, created.collect::<Result<_, _>>()?))
+                Ok(MapUpdate::Created(
+                    Box::new(stored),
+                    created.collect::<Result<_, _>>()?,
+                ))
             }
             _ => Ok(MapUpdate::Replaced(MapIndex::new(meta::read(view)?))),
         }

@@ -19,8 +19,7 @@ use types::PartitionId;
 use watch::Hub;
 
 use reconciler::ReconcilerState;
-pub use reconciler::backup::{BackupHook, FinishedBackup};
-pub use reconciler::drill::LatestBackup;
+pub use reconciler::backup::{BackupCatalog, FinishedBackup};
 pub use service::Service;
 
 /// Registers the gRPC services and the reconciler. Returns a handle through which a restore creates services.
@@ -40,7 +39,7 @@ pub fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>, authorizer: &Arc<Au
     registry.grpc(agents::server(core.clone(), services.clone(), api.clone()));
     services.metrics.register(registry.metrics());
     let state = services.clone();
-    registry.collector(move |core, page| state.metrics.collect(core, &state.hosts, page));
+    registry.collector(move |core, page| state.metrics.collect(core, &state, page));
     registry.task(reconciler::run(core.clone(), services));
     api
 }

@@ -36,6 +36,7 @@ mod errands;
 mod failover_spans;
 pub mod guard;
 pub mod hosts;
+pub mod lost_data;
 mod metrics;
 mod pass;
 mod prerequisite;
@@ -80,10 +81,8 @@ pub struct ReconcilerState {
     pub requests: ReconcileRequests,
     /// The hosts that run instances.
     pub hosts: Arc<Hosts>,
-    /// Writes the manifests of backups.
-    pub backup_hook: OnceLock<backup::BackupHook>,
-    /// Finds the backup that a drill restores.
-    pub latest_backup: OnceLock<drill::LatestBackup>,
+    /// The backups in the repository.
+    pub catalog: OnceLock<Arc<dyn backup::BackupCatalog>>,
     /// This node's copy of the access policy, which has the versions of secrets.
     pub store: OnceLock<std::sync::Weak<auth::Store>>,
     /// Counters for `/metrics`.

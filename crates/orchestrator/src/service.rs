@@ -8,8 +8,10 @@
 mod access;
 mod allowances;
 mod apply;
+mod backup;
 mod capacity;
 mod change;
+mod coverage;
 mod endpoints;
 mod envoy;
 mod group;
@@ -232,6 +234,7 @@ impl Services for Service {
             if view.spec.as_ref().is_some_and(workload_tls::has_certificates) {
                 view.tls_ca = self.workload_ca(&space).await?;
             }
+            view.coverage = self.coverage(&space, &view).await?;
             Ok(view)
         };
         into_rpc_result(view.await)
@@ -239,7 +242,15 @@ impl Services for Service {
 
     async fn list(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
         let completeness = listing::Completeness::of(&request);
-        into_rpc_result(view::list(&self.core, &request.into_inner().namespace, completeness).await)
+        into_rpc_result(
+            view::list(
+                &self.core,
+                Some(self),
+                &request.into_inner().namespace,
+                completeness,
+            )
+            .await,
+        )
     }
 
     async fn watch(&self, request: Request<v1::ServiceRequest>) -> RpcResult<Self::WatchStream> {

@@ -17,9 +17,6 @@ use crate::change::{instances_of, is_leaving, is_remnant, is_up};
 use crate::services::is_replaced_loss;
 use crate::sum::{Greatest, Least, Sum, SumTree, sum, sum_struct};
 
-/// Failed attempts of one `dump` hook after which the backup fails.
-const DUMP_ATTEMPTS: u32 = 3;
-
 sum_struct! {
     /// Counts of groups. A group is *wanted* if the desired spec has its shard. Single groups are given by shard number.
     pub(crate) struct GroupCounts {
@@ -285,8 +282,9 @@ impl Basis {
         let is_backed_up = Some(group.backup) == self.backup;
         let is_minor_problem = status.reason_kind() == ReasonKind::InstanceUnready
             || is_replaced_loss(status.health(), status.reason_kind());
-        let has_failed_dump =
-            task.is_some_and(|task| Some(task.backup) == self.backup && task.failures >= DUMP_ATTEMPTS);
+        let has_failed_dump = task.is_some_and(|task| {
+            Some(task.backup) == self.backup && task.failures >= crate::backups::DUMP_ATTEMPTS
+        });
         let runs_hook =
             task.is_some_and(|task| task.failures == 0 && all.instance(task.instance).is_some_and(is_up));
         let upgrade = group.upgrade.as_ref();

@@ -78,7 +78,7 @@ pub(crate) struct Directive {
     pub(crate) may_finish_removal: bool,
     /// It is this shard's turn to be added or removed.
     pub(crate) may_reshard: bool,
-    /// The service was created from a backup.
+    /// The group loads a backup, if it is one of the first of its component.
     pub(crate) restores: bool,
     /// The backup operation for which the group may upload its part.
     pub(crate) backup: Option<u64>,

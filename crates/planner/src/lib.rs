@@ -6,6 +6,7 @@
 //!
 //! This crate must not read a clock, generate random numbers, do I/O, log, or iterate over an unordered map.
 
+mod backups;
 pub mod balance;
 mod census;
 pub mod change;

@@ -175,6 +175,8 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     } = draft.finish();
     step.load = (size.load != all.load).then(|| Box::new(size.load));
     volumes::plan_ungrouped_volumes(input, &mut plan);
+    step.operations
+        .extend(crate::backups::advance_volumes(snapshot, input, &mut plan));
     let draining = input.hosts.roster().draining();
     let instances = all.instances.iter().filter(|instance| needs_move(instance));
     let hosts = instances.map(|instance| instance.host);

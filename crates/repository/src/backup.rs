@@ -3,8 +3,10 @@
 //! ```text
 //! backups/CLUSTER/ns-NAMESPACE/service-NAME/
 //!     manifests/ID                               a complete backup, or the tombstone of a deleted one
-//!     data/ID/parts/COMPONENT.SHARD              names the attempt whose chunks are the part
-//!     data/ID/chunks/COMPONENT.SHARD.ATTEMPT.N   the data
+//!     data/ID/started                            see `chunks`
+//!     data/ID/parts/COMPONENT.SHARD              names the attempt whose objects are the part
+//!     data/ID/chunks/COMPONENT.SHARD.ATTEMPT.N   the part's index, or in earlier formats its data
+//!     chunks/ATTEMPT-N                           the data, which the service's backups share; see `chunks`
 //!     archive/SPACE/COMPONENT.SHARD/FILE         see `archive`
 //! backups/CLUSTER/clock                          written to read the repository's time
 //! ```
@@ -20,6 +22,7 @@
 //!   a backup whose data is being deleted.
 
 mod archive;
+mod chunks;
 mod name;
 mod part;
 
@@ -33,8 +36,9 @@ use types::ClusterId;
 use types::limits::{SNAPSHOT_CONCURRENT_REQUESTS, SNAPSHOT_SWEEP_OBJECTS};
 
 pub use archive::Archive;
+pub use chunks::{Chunk, ChunkWriter, NewChunk};
 pub use name::{BackupName, BackupSource, PartId};
-pub use part::{BackupPart, PartReader, PartWriter};
+pub use part::{BackupPart, ChunkSummary, PartReader, PartWriter};
 
 use crate::envelope::{self, Kind};
 use crate::error::{Cause, Error};
@@ -60,6 +64,12 @@ pub struct BackupManifest {
     /// The parts, by component and shard.
     #[prost(message, repeated, tag = "5")]
     pub parts: Vec<BackupPart>,
+    /// The [`Archive::generation`] that continues it.
+    #[prost(uint64, tag = "6")]
+    pub generation: u64,
+    /// Whether no user has requested it.
+    #[prost(bool, tag = "7")]
+    pub is_scheduled: bool,
 }
 
 impl Repository {
@@ -240,11 +250,11 @@ impl Repository {
         }
     }
 
-    /// Deletes a service's tombstones that are older than the grace period.
+    /// Deletes the chunks that only a service's deleted backups had, and then their tombstones that are older than the grace period.
     pub async fn expire_backup_tombstones(&self, source: &BackupSource) -> Result<(), Error> {
         let mut tombstones = self.list_manifests(source).await?;
         tombstones.retain(|(_, object)| object.is_tombstone);
-        if tombstones.is_empty() {
+        if tombstones.is_empty() || !self.collect_chunks(source).await? {
             return Ok(());
         }
         let clock = format!("{ROOT}/{}/clock", self.cluster()).into();

@@ -44,7 +44,8 @@ mod verify;
 
 pub use aimd::{AimdLimiter, LoadSample};
 pub use backup::{
-    Archive, BackupManifest, BackupName, BackupPart, BackupSource, PartId, PartReader, PartWriter,
+    Archive, BackupManifest, BackupName, BackupPart, BackupSource, Chunk, ChunkSummary, ChunkWriter,
+    NewChunk, PartId, PartReader, PartWriter,
 };
 pub use catalog::{CatalogEntry, InlineManifest, NewestSet};
 pub use config::Config;

@@ -143,13 +143,13 @@ pub fn validate(config: &Config) -> Vec<InvalidSetting> {
         key: format!("tracing.{key}"),
         text,
     }));
-    if config.snapshots.encrypt && config.auth.keyring.is_none() {
+    if config.snapshots.encrypt == Some(true) && config.auth.keyring.is_none() {
         errors.push(InvalidSetting {
             key: "snapshots.encrypt".to_owned(),
             text: "needs a key; set auth.keyring".to_owned(),
         });
     }
-    if config.snapshots.archive
+    if config.snapshots.archives()
         && backup::config::repository_config(&config.kernel(), &config.snapshots).is_none()
     {
         errors.push(InvalidSetting {

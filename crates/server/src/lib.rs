@@ -1,6 +1,7 @@
 //! Composes a controller from the kernel (crate `node`) and the feature crates. This is the only crate that
 //! knows all features; it has no behaviour of its own.
 
+mod backups;
 pub mod config;
 
 use std::sync::Arc;
@@ -33,61 +34,7 @@ fn register(
     entity_service::register(registry);
     console::register(registry, &config.console, &authorizer);
     let services = orchestrator::register(registry, &hub, &authorizer);
-    register_backup(registry, config, authorizer.store(), repository, &services)
-}
-
-/// Registers crate `backup` and connects it to the orchestrator. Neither depends on the other.
-fn register_backup(
-    registry: &mut Registry<'_>,
-    config: &Config,
-    auth: &Arc<auth::Store>,
-    repository: Option<backup::Store>,
-    services: &orchestrator::Service,
-) -> Option<Arc<Snapshotter>> {
-    let creator = services.clone();
-    let starter = services.clone();
-    let driller = services.clone();
-    let restore_service = Arc::new(
-        move |namespace, name, restored: backup::restore::DesiredService, initiator| {
-            creator.create(namespace, name, restored.spec, restored.scaled, initiator)
-        },
-    );
-    let orchestrator = backup::Orchestrator {
-        start_backup: Box::new(move |namespace, name| starter.start_backup(namespace, name)),
-        start_drill: Box::new(move |namespace, name| driller.start_drill(namespace, name)),
-        services: Box::new(services.clone()),
-        groups: Box::new(services.clone()),
-        operations: Box::new(services.clone()),
-    };
-    let (snapshotter, backups) = backup::register(
-        registry,
-        &config.snapshots,
-        auth,
-        repository,
-        restore_service,
-        orchestrator,
-    );
-    // A strong reference would form a cycle, and keep a stopped controller's storage open.
-    let backups = Arc::downgrade(&backups);
-    let catalog = backups.clone();
-    services.find_backups_with(Arc::new(move |namespace, name| {
-        let backups = catalog.upgrade();
-        Box::pin(async move {
-            let backups = backups.ok_or("the controller is shutting down")?;
-            let latest = backups.latest(namespace, name).await;
-            latest.map_err(|status| status.message().to_owned())
-        })
-    }));
-    services.on_backup_finished(Arc::new(move |done: orchestrator::FinishedBackup| {
-        let backups = backups.upgrade();
-        Box::pin(async move {
-            let backups = backups.ok_or("the controller is shutting down")?;
-            let name = format!("{}/{}/{}", done.namespace, done.name, done.id);
-            let finished = backups.finish(name, done.spec, done.parts, done.started_wall_ms);
-            finished.await.map_err(|status| status.message().to_owned())
-        })
-    }));
-    snapshotter
+    backups::register(registry, config, authorizer.store(), repository, &services)
 }
 
 fn check(config: &Config) -> Result<(), StartError> {

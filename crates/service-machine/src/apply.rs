@@ -4,6 +4,7 @@
 //! Do not reword the event texts or the refusal messages here or in the submodules. The key space stores the
 //! former and sessions cache the latter, so both are replicated state (see [`mod@machine::apply`]).
 
+mod backup;
 mod change;
 mod desired_state;
 mod drill;
@@ -112,7 +113,8 @@ fn dispatch(
         Change::Switchover(request) => edit.switchover(request),
         Change::SkipHook(id) => edit.skip_hook(id),
         Change::SetMaintenance(enabled) => edit.set_maintenance(*enabled),
-        Change::StartBackup(_) => edit.start_backup(),
+        Change::StartBackup(request) => edit.start_backup(*request),
+        Change::StartRestore(request) => edit.start_restore(request),
         Change::StartDrill(_) => edit.start_drill(),
         Change::StartRun(request) => edit.start_run(request),
         Change::SetPrerequisite(request) => edit.set_prerequisite(request),

@@ -1,10 +1,12 @@
 //! Commands for services. Users set the desired state, and only the service's owner writes the steps that
 //! implement it.
 
+mod backup;
 mod guard;
 mod job;
 mod operation;
 
+pub use self::backup::{StartBackup, StartRestore};
 use super::change::{BeginRebalance, ControlPlan, PlanUpdate};
 use super::group::{Group, GroupId, SwitchoverRequest};
 use super::guard::Initiator;
@@ -30,7 +32,7 @@ pub struct ServiceCommand {
     #[prost(
         oneof = "Change",
         tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, \
-                27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39"
+                27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
     )]
     pub change: Option<Change>,
     /// Applies the change even if it abandons the only copy of an instance's data.
@@ -158,7 +160,7 @@ pub enum Change {
     SkipHook(GroupId),
     /// Starts a backup, unless one is in progress. Replies `Allocated` with the id of its operation.
     #[prost(message, tag = "26")]
-    StartBackup(Empty),
+    StartBackup(StartBackup),
     /// Replaces the service's copy of the cluster policies, unless that copy is newer.
     #[prost(message, tag = "27")]
     SetPolicies(SetPolicies),
@@ -200,6 +202,9 @@ pub enum Change {
     /// Records how far the task has got that the desired version waits for.
     #[prost(message, tag = "39")]
     SetPrerequisite(Prerequisite),
+    /// Replaces the service's instances by new ones that load a backup.
+    #[prost(message, tag = "40")]
+    StartRestore(StartRestore),
 }
 
 impl ServiceCommand {
@@ -220,7 +225,7 @@ impl ServiceCommand {
             | None => false,
             Some(Change::AttachVolume(_) | Change::DeleteVolume(_) | Change::Promote(_)) => false,
             Some(Change::Switchover(_) | Change::SkipHook(_) | Change::StartBackup(_)) => false,
-            Some(Change::StartDrill(_)) => false,
+            Some(Change::StartDrill(_) | Change::StartRestore(_)) => false,
             Some(Change::StartRun(_) | Change::SetPrerequisite(_)) => true,
             Some(Change::Reset(_) | Change::RequestOverride(_) | Change::RevokeOverride(_)) => false,
             Some(Change::BeginRebalance(_) | Change::ControlPlan(_) | Change::SetMaintenance(_)) => false,

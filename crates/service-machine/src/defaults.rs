@@ -6,7 +6,7 @@
 use types::limits;
 
 use super::spec::{Launch, Port, Probe, ProbeAction, Scaling, Spec, Traffic};
-use super::workload::{BackupPolicy, OnDisconnect, hook};
+use super::workload::{OnDisconnect, hook};
 
 /// The default for the longest drain, which is enough for a streamed response.
 pub const DRAIN_MS: u64 = 5 * 60 * 1000;
@@ -40,14 +40,6 @@ impl Spec {
         self.fill();
         if let Some(gate) = self.plan.as_mut().and_then(|plan| plan.gate.as_mut()) {
             fill(&mut gate.min_requests, 100);
-        }
-        // An archive is useless without base backups. Retention spares those that it needs.
-        if self.archive_retention_ms().is_some() {
-            let backup = self.backup.get_or_insert(BackupPolicy {
-                keep: 1,
-                ..BackupPolicy::default()
-            });
-            fill(&mut backup.every_ms, DAY_MS);
         }
         for component in &mut self.components {
             fill(&mut component.shards, 1);

@@ -74,7 +74,7 @@ impl Spec {
     }
 
     /// The components with a `load` hook, and those on which they depend.
-    fn needed_to_load(&self) -> BTreeSet<&str> {
+    pub(crate) fn needed_to_load(&self) -> BTreeSet<&str> {
         let mut needed = BTreeSet::new();
         for component in &self.components {
             if !component.spec.hooks.contains_key(hook::LOAD) {

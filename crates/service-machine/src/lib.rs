@@ -13,6 +13,7 @@
 //! names.
 
 mod apply;
+pub mod backup;
 pub mod change;
 pub mod command;
 pub mod container;

@@ -29,6 +29,7 @@ use types::epoch::RestoreJump;
 use bytes::Bytes;
 
 pub use self::endpoint::Endpoint;
+use super::backup::Restore;
 use super::drill::DrillHistory;
 use super::job::Jobs;
 use super::managed::ManagingResource;
@@ -164,6 +165,9 @@ pub struct Service {
     /// The Kubernetes resource that manages it, or last did.
     #[prost(message, optional, tag = "18")]
     pub managed_by: Option<ManagingResource>,
+    /// Set once a backup has replaced its data.
+    #[prost(message, optional, tag = "19")]
+    pub restore: Option<Restore>,
 }
 
 /// The controller that manages a service.

@@ -68,7 +68,7 @@ pub struct Spec {
     /// If true, an instance starts only while all those with lower ordinals pass their readiness probe.
     #[prost(bool, tag = "17")]
     pub ordered_start: bool,
-    /// Schedule and retention of backups. Only with components.
+    /// Schedule and retention of backups. Not in a component.
     #[prost(message, optional, tag = "18")]
     pub backup: Option<BackupPolicy>,
     /// A backup, as `NAMESPACE/SERVICE/ID`, that the first groups load instead of bootstrapping.

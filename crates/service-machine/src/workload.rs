@@ -307,6 +307,9 @@ pub struct Hook {
     /// Time limit of one attempt, in milliseconds.
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
+    /// For `dump` and `load`, whether the backup may be a named pipe.
+    #[prost(bool, tag = "3")]
+    pub stream: bool,
 }
 
 /// A file that the agent renders from the topology, and keeps up to date.
@@ -341,18 +344,21 @@ pub struct Listener {
     pub shard: u32,
 }
 
-/// Scheduled backups through the `dump` hooks of a service's components.
+/// Scheduled backups. See [`super::backup`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BackupPolicy {
-    /// Interval in milliseconds, at least 10,000. 0 disables the schedule.
+    /// Interval in milliseconds, at least 10,000. 0 selects the default.
     #[prost(uint64, tag = "1")]
     pub every_ms: u64,
-    /// Number of complete backups to retain. 0 retains all.
+    /// Number of complete backups to retain. 0 retains all but the older ones of the default schedule.
     #[prost(uint32, tag = "2")]
     pub keep: u32,
     /// Number of complete backups after which a restore drill starts. 0 starts none.
     #[prost(uint32, tag = "3")]
     pub drill_every: u32,
+    /// Whether the service has opted out of scheduled backups.
+    #[prost(bool, tag = "4")]
+    pub off: bool,
 }
 
 /// Who chooses a group's primary.

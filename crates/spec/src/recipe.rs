@@ -77,9 +77,8 @@ pub struct Parameter {
     /// The other parameters that it needs.
     #[serde(default)]
     pub requires: Vec<String>,
-    /// Whether it gives the components a certificate of the user's, in place of the cluster's.
-    #[serde(default)]
-    pub replaces_tls: bool,
+    /// For a certificate of the user's, the `tls` that the components then have: `off` or `unsupported`.
+    pub tls: Option<String>,
     /// The keys that a table must not have, because the recipe sets them.
     #[serde(default)]
     pub reserved: Vec<String>,

@@ -410,6 +410,8 @@ pub const SECRET_BYTES: usize = 64 * 1024;
 pub const SECRET_VERSIONS: usize = 3;
 /// Maximum number of secrets that a service or a component refers to.
 pub const SECRET_REFS: usize = 32;
+/// Maximum size of one chunk of a service's backup, before compression.
+pub const BACKUP_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum size of one file of a database's archive.
 pub const ARCHIVE_FILE_BYTES: usize = 80 * 1024 * 1024;
 /// Maximum number of sites in a cluster.

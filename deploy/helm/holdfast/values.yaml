@@ -22,6 +22,8 @@ controller:
   # Lets the first Pod create a cluster once all Pods have said that their volumes are empty. That happens only once,
   # because the ConfigMap RELEASE-bootstrap records it.
   bootstrap: true
+  # `latest` or a UTC time restores that cluster from HOLDFAST_SNAPSHOTS_REPOSITORY instead, with the data of its services.
+  restore: ""
   # The initial number of partitions. With 0, the cluster splits and merges them by itself.
   partitions: 0
   # A controller certificate that is valid for RELEASE-controller-N.RELEASE-controller.NAMESPACE.svc.CLUSTER_DOMAIN

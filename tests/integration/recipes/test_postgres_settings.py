@@ -96,6 +96,15 @@ class SettingsTest(PostgresCase):
         self.assertEqual(until("the role exists", lambda: identity("it%27s-secret")), ["off|t"])
         self.deployment.set_secret("app", "second")
         until("the password has changed", lambda: identity("second"))
+
+        def verifying() -> bool:
+            settings = self.on_all("select current_setting('primary_conninfo') where pg_is_in_recovery()")
+            return sum("channel_binding=require" in setting for setting in settings) == 2
+
+        until("the standbys verify their primary", verifying)
+        service.settle()
+        self.deployment.sandbox.output("service", "switchover", "db")
+        until("they verify the next one", verifying)
         service.settle()
         self.assert_nothing_lost()
 

@@ -106,11 +106,11 @@ impl Controller {
             config.snapshots.keep_last = SETS_KEPT;
             config.snapshots.fetch_bytes_min = 0;
         }
+        config.snapshots.archive = Some(plan.has_archive());
         let skew = Arc::<ClockSkew>::default();
         if plan.has_archive() {
             let offset_ms = RandomStream::named(plan.seed, &name).below(MAX_WALL_OFFSET_MS);
             skew.wall_offset_ms.store(offset_ms as i64, Ordering::Relaxed);
-            config.snapshots.archive = true;
             config.snapshots.archive_interval_ms = 500;
             // With a short log, a short outage of the repository then leaves a gap.
             if plan.seed.is_multiple_of(2) {

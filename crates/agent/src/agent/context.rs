@@ -12,6 +12,7 @@ use super::restarts::elects_itself;
 use super::sandboxes::Sandboxes;
 use super::secrets::Secrets;
 use super::state::InstanceView;
+use crate::backup::volume::VolumeTask;
 use crate::command_runner::{CommandRunner, InstanceCommands};
 use crate::docker::RunningContainer;
 use crate::environment::environment;
@@ -61,6 +62,25 @@ impl InstanceContext {
             (None, Some(container)) => Some(container.clone()),
             (None, None) => None,
         }
+    }
+
+    /// Returns the instance's `Order.volume_task`, if it has one of this kind.
+    pub fn volume_task(
+        &self,
+        host: &LocalHost,
+        instance: InstanceView<'_>,
+        kind: &str,
+    ) -> Option<VolumeTask> {
+        let order = instance.record.assignment.as_ref()?;
+        let [tag, _] = host.command_tags(instance.key);
+        Some(VolumeTask {
+            task: order.volume_task.clone().filter(|task| task.hook == kind)?,
+            ordinal: order.ordinal,
+            home: self.paths.home.clone(),
+            sandbox: self.sandbox.clone().map(|sandbox| (sandbox, tag)),
+            owner: (instance.record.driver != "docker").then(|| self.user.clone()),
+            transfer: host.transfer.clone(),
+        })
     }
 
     /// Prepares to run commands with `tag`, whose output goes to the instance's log.

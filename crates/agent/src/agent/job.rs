@@ -70,9 +70,15 @@ impl StepRunner {
         let launches = self.launches.clone();
         let blocking = self.host.env.blocking;
         let leftovers = self.kill_commands(instance);
+        let restore = context.volume_task(&self.host, instance, "load");
         Box::pin(async move {
             // A hook of the previous start must not act on this one.
             leftovers.await;
+            if let Some(task) = restore
+                && let Err(error) = task.restore().await
+            {
+                return Ok(Denial::from(&PrepareError::Failed(error)).outcome(start));
+            }
             let _permit = launches.acquire_owned().await;
             let prepared = blocking
                 .run(move || prepare_host(&context, &driver_name))
@@ -205,6 +211,7 @@ impl StepRunner {
             space: key.0,
             component: group.component.clone(),
             shard: group.shard,
+            generation: group.archive_generation,
             ..ArchiveFile::default()
         };
         Some((spool, file))

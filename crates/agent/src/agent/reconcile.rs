@@ -81,6 +81,12 @@ impl Agent {
             Step::Launch if !self.restarts.is_due(instance, &self.assignments, &self.shutdown) => Step::Wait,
             Step::Launch if !self.leases.may_launch(instance) => Step::Wait,
             Step::Wait if self.shutdown.must_stop(&self.state, instance) => Step::Stop { forget: false },
+            Step::Wait
+                if matches!(observation.state, ObservedState::Running(_))
+                    && self.volumes.objection(instance).is_some() =>
+            {
+                Step::Stop { forget: false }
+            }
             step => step,
         }
     }
@@ -135,6 +141,13 @@ impl Agent {
     async fn reserve(&mut self, key: InstanceKey, launch: &Launch) -> Result<(), Denial> {
         if self.shutdown.is_host_stopping() {
             return Err(Denial::Refused("the host is shutting down".to_owned()));
+        }
+        if let Some(objection) = self
+            .state
+            .instance(key)
+            .and_then(|instance| self.volumes.objection(instance))
+        {
+            return Err(Denial::Refused(objection));
         }
         if launch.on_disconnect.is_none() {
             self.leases.remove(key);

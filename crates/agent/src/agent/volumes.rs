@@ -19,6 +19,7 @@ use tonic::Request;
 use super::driver_set::describe_status;
 use super::events::{Event, Jobs};
 use super::host::LocalHost;
+use super::reserve::Reserve;
 use super::services::Services;
 use super::setup::Setups;
 use super::state::{HostState, InstanceView};
@@ -58,6 +59,7 @@ pub struct Volumes {
     erasing: BTreeSet<(u32, Target)>,
     /// The sizes of the volumes that each driver has last listed.
     listed: BTreeMap<String, BTreeMap<(u32, u64), u64>>,
+    reserve: Reserve,
 }
 
 impl Volumes {
@@ -68,6 +70,7 @@ impl Volumes {
             measuring: BTreeSet::new(),
             erasing: BTreeSet::new(),
             listed: BTreeMap::new(),
+            reserve: Reserve::default(),
         }
     }
 
@@ -80,6 +83,12 @@ impl Volumes {
         [Target::Data(id), Target::Shared]
             .iter()
             .any(|target| self.erasing.contains(&(space, *target)))
+    }
+
+    /// Why an instance must not run, if its volume is filling the disk.
+    pub fn objection(&self, instance: InstanceView<'_>) -> Option<String> {
+        let objection = self.reserve.objection((instance.key.0, instance.directory()));
+        objection.filter(|_| !instance.is_sandboxed)
     }
 
     /// Returns the status of a service's directories.
@@ -148,6 +157,10 @@ impl Volumes {
         };
         let used = service.used_directories();
         let now = Instant::now();
+        let disk = crate::disk::space(&self.host.store.paths(space, 0).home);
+        if disk.is_some_and(|(free, total)| self.reserve.observe(free, total)) {
+            self.sizes.values_mut().for_each(|(_, due)| *due = now);
+        }
         let mut targets = Vec::new();
         let mut due = Vec::new();
         for id in service.directories.keys().copied() {
@@ -217,6 +230,7 @@ impl Volumes {
                 self.drop_directory(services, space, id);
             } else if let Some(size) = self.sizes.get_mut(&(space, id)) {
                 size.0 = bytes.unwrap_or(0);
+                self.reserve.record((space, id), size.0);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The tasks that accompany a running start: its readiness probe, and its supervisor if it is in a group.
+//! The tasks that accompany a running start: its readiness probe, its supervisor if it is in a group, and otherwise the backup of its volume.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +44,8 @@ struct WatchedStart {
     verdicts: Verdicts,
     probe: Option<ScopedTask>,
     supervisor: Option<(watch::Sender<Arc<GroupInput>>, ScopedTask)>,
+    /// With the id of its task.
+    backup: Option<(u64, ScopedTask)>,
 }
 
 impl Watchers {
@@ -105,8 +107,9 @@ impl Watchers {
             input.awaits_secrets || input.secrets.values.renewal != secrets.get(instance.key).values.renewal
         });
         if has_changed || has_other_secrets {
-            self.update(instance, &mut watched, context);
+            self.update(instance, &mut watched, &context);
         }
+        self.sync_backup(instance, &mut watched, context);
         self.watched.insert(instance.key, watched);
     }
 
@@ -136,7 +139,38 @@ impl Watchers {
             verdicts,
             probe,
             supervisor,
+            backup: None,
         }
+    }
+
+    /// Starts or cancels the backup of an instance's volume.
+    fn sync_backup(
+        &self,
+        instance: InstanceView<'_>,
+        watched: &mut WatchedStart,
+        context: impl Fn() -> InstanceContext,
+    ) {
+        let task = instance
+            .record
+            .assignment
+            .as_ref()
+            .and_then(|order| order.volume_task.as_ref());
+        let wanted = task.filter(|task| task.hook == "dump").map(|task| task.id);
+        if wanted == watched.backup.as_ref().map(|(id, _)| *id) {
+            return;
+        }
+        let key = instance.key;
+        let start = instance.start();
+        let events = self.events.clone();
+        let report = move |task| {
+            let status = Box::new(GroupStatus {
+                task: Some(task),
+                ..GroupStatus::default()
+            });
+            events.send(Event::GroupChanged { key, start, status })
+        };
+        let backup = wanted.and_then(|_| context().volume_task(&self.host, instance, "dump"));
+        watched.backup = wanted.zip(backup.map(|backup| ScopedTask::spawn(backup.back_up(report))));
     }
 
     fn update(

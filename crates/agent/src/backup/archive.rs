@@ -14,7 +14,8 @@ use tokio::time::{sleep, timeout};
 use types::limits::{ARCHIVE_FILE_BYTES, SERVICE_TEXT_BYTES};
 
 use super::hook_file::{self, HookFile};
-use super::{Failure, MESSAGE_BYTES, Rotation, Transfer, Upload, part_of};
+use super::upload::Upload;
+use super::{Failure, Rotation, Transfer};
 use crate::sandbox::Sandbox;
 use crate::volume;
 
@@ -26,6 +27,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a sandbox's listing.
 const LISTING_BYTES: usize = 16 * 1024 * 1024;
+/// The file from which a streaming hook learns which archived files it can request.
+const INDEX: &str = ".index";
 
 /// A directory of an instance, on the host or in its sandbox.
 #[derive(Clone)]
@@ -126,25 +129,19 @@ async fn upload(
         return Ok(());
     };
     let content = spool.read(&file.name).await.map_err(Failure::Permanent)?;
-    for data in content.chunks(MESSAGE_BYTES as usize) {
-        let message = v1::UploadBackupRequest {
-            data: data.to_vec(),
-            ..v1::UploadBackupRequest::default()
-        };
-        upload.send(message).await?;
-    }
+    upload.send_data(&content).await?;
     let last = v1::UploadBackupRequest {
         total_bytes: Some(content.len() as u64),
         ..v1::UploadBackupRequest::default()
     };
-    upload.send(last).await.map(drop)
+    upload.send(last).await
 }
 
-/// Downloads the archived files that continue the part of a `load` task.
-pub async fn download(directory: &InstanceDirectory, assignment: &v1::GroupAssignment) -> Result<(), String> {
+/// Downloads archived files that continue a part: all of them, or the one that `part` names.
+pub async fn download(directory: &InstanceDirectory, part: v1::BackupPartRequest) -> Result<(), String> {
     let part = v1::BackupPartRequest {
         archive: true,
-        ..part_of(assignment)
+        ..part
     };
     let mut rotation = Rotation::new(&directory.transfer, &part);
     loop {
@@ -168,6 +165,35 @@ pub async fn download(directory: &InstanceDirectory, assignment: &v1::GroupAssig
         let attempt = attempt.await;
         if let Some(result) = rotation.conclude(attempt).await {
             return result;
+        }
+    }
+}
+
+/// Writes the names of the archived files that continue a part to [`INDEX`].
+pub async fn download_index(
+    directory: &InstanceDirectory,
+    part: v1::BackupPartRequest,
+) -> Result<(), String> {
+    let part = v1::BackupPartRequest {
+        archive: true,
+        only_names: true,
+        ..part
+    };
+    let mut rotation = Rotation::new(&directory.transfer, &part);
+    loop {
+        let attempt = async {
+            let mut names = rotation.next().await?.download_backup_part(part.clone()).await?;
+            let mut index = String::new();
+            loop {
+                match names.next().await? {
+                    last if last.verified => return Ok(index),
+                    next => index.extend([&next.name, "\n"]),
+                }
+            }
+        };
+        let attempt = attempt.await;
+        if let Some(index) = rotation.conclude(attempt).await {
+            return directory.replace(INDEX, index?.into_bytes()).await;
         }
     }
 }
@@ -225,16 +251,33 @@ impl InstanceDirectory {
         if name.contains('/') || name.starts_with('.') {
             return Err(format!("invalid file name {name:?}"));
         }
-        let path = self.path.join(name);
-        let Some((sandbox, _)) = &self.sandbox else {
-            let write = move |path: &Path| HookFile::kept(path)?.create()?.write_all(&content);
-            return self.on_host("write", path, write).await;
+        self.replace(name, content).await
+    }
+
+    /// Creates a file that appears only once it is complete.
+    async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), String> {
+        let staged = self.path.join(format!(".{name}.new"));
+        let Some((sandbox, tag)) = &self.sandbox else {
+            let name = name.to_owned();
+            let write = move |path: &Path| {
+                let file = HookFile::new(path)?;
+                file.create()?.write_all(&content)?;
+                file.rename(&name)
+            };
+            return self.on_host("write", staged, write).await;
         };
-        sandbox.write(&path, Vec::new(), false).await?;
-        for data in content.chunks(MESSAGE_BYTES as usize) {
-            sandbox.write(&path, data.to_vec(), true).await?;
-        }
-        Ok(())
+        sandbox
+            .write_stream(&staged, futures::stream::iter([Ok(content)]))
+            .await?;
+        let path = self.path.join(name);
+        sandbox
+            .output(
+                &["mv", "-f", &staged.to_string_lossy(), &path.to_string_lossy()],
+                *tag,
+                0,
+            )
+            .await
+            .map(drop)
     }
 
     async fn remove(&self, name: &str) -> Result<(), String> {

@@ -4,10 +4,13 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
+
+/// The capacity of a pipe, which is the most that Linux allows by default.
+const PIPE_BYTES: usize = 1024 * 1024;
 
 /// The file that a hook writes or reads. It is removed on drop, unless it is kept.
 pub struct HookFile {
@@ -26,7 +29,7 @@ impl HookFile {
             .ok_or(io::ErrorKind::InvalidInput)?;
         let directory = open_without_links(parent, OFlags::DIRECTORY)?;
         Ok(HookFile {
-            path: Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name),
+            path: path_of(&directory).join(name),
             directory,
             display_path: path.to_owned(),
             is_kept: false,
@@ -80,6 +83,38 @@ impl HookFile {
         Ok(file)
     }
 
+    /// Like [`HookFile::create`], for a named pipe. The result is open for both reading and writing, so neither side of a hook sees the
+    /// pipe's end before it is closed.
+    pub fn create_pipe(&self) -> io::Result<File> {
+        self.remove()?;
+        rustix::fs::mkfifoat(rustix::fs::CWD, &self.path, Mode::RUSR | Mode::WUSR)?;
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+        let pipe = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .custom_flags(flags)
+            .open(&self.path)?;
+        if !pipe.metadata()?.file_type().is_fifo() {
+            return Err(io::Error::other("the pipe has been replaced"));
+        }
+        if let Some((user, group)) = self.other_owner()? {
+            fchown(&pipe, Some(user), Some(group))?;
+        }
+        // It only saves context switches, and the kernel may refuse it.
+        let _ = rustix::pipe::fcntl_setpipe_size(&pipe, PIPE_BYTES);
+        Ok(pipe)
+    }
+
+    /// Whether a hook has left the pipe in place.
+    pub fn is_pipe(&self) -> bool {
+        fs::symlink_metadata(&self.path).is_ok_and(|metadata| metadata.file_type().is_fifo())
+    }
+
+    /// Gives the file another name in its directory.
+    pub fn rename(&self, name: &str) -> io::Result<()> {
+        fs::rename(&self.path, self.path.with_file_name(name))
+    }
+
     pub fn remove(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -99,19 +134,24 @@ impl Drop for HookFile {
     }
 }
 
+/// A path that leads to an open file, whatever has happened to its name.
+pub fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
 /// Lists a directory of the hook's user. A missing one is empty.
 pub fn list(directory: &Path) -> io::Result<Vec<String>> {
     let directory = match open_without_links(directory, OFlags::DIRECTORY) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         opened => opened?,
     };
-    let entries = fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))?;
+    let entries = fs::read_dir(path_of(&directory))?;
     entries
         .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
         .collect()
 }
 
-fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
+pub(super) fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
     let flags = (flags | OFlags::NOFOLLOW).bits() as i32;
     OpenOptions::new().read(true).custom_flags(flags).open(path)
 }

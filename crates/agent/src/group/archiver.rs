@@ -22,6 +22,7 @@ impl Archiver {
             let group = ArchiveFile {
                 component: assignment.component.clone(),
                 shard: assignment.shard,
+                generation: assignment.archive_generation,
                 ..runner.service.clone()
             };
             let (sender, status) = watch::channel(ArchiveStatus::default());

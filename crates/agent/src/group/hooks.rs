@@ -1,5 +1,7 @@
 //! Single runs of an instance's hooks and of its role probe.
 
+mod backups;
+
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +11,7 @@ use std::time::Duration;
 use env::{Blocking, Net};
 use parking_lot::Mutex;
 use proto::v1::{ArchiveFile, CandidateVersion, HookTask, RoleAction};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,8 +21,8 @@ use super::probe_output::{self, ProbeOutput};
 use super::role::Goal;
 use super::{GroupInput, files};
 use crate::backup::Transfer;
-use crate::backup::archive::{self, InstanceDirectory};
-use crate::command_runner::{InstanceCommands, duration_or};
+use crate::backup::archive::InstanceDirectory;
+use crate::command_runner::{CommandRunner, InstanceCommands, duration_or};
 use crate::exec::user;
 use crate::expand::expand_value;
 use crate::monitor::Monitor;
@@ -38,8 +41,6 @@ const DATA_HOOKS: [&str; 4] = ["dump", "load", "shard_add", "shard_remove"];
 const DEFAULT_DATA_HOOK_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// Number of bytes kept from the end of a task's output.
 const PROGRESS_BYTES: usize = 512;
-/// The value of `HookTask.restore_to_wall_ms` that stands for the end of the archive.
-const END_OF_ARCHIVE: u64 = (1 << 53) - 1;
 
 /// The end of a running hook's output.
 pub type Progress = Arc<Mutex<Vec<u8>>>;
@@ -66,6 +67,7 @@ pub struct HookRunner {
 }
 
 /// One run of a hook.
+#[derive(Clone)]
 struct Invocation<'a> {
     name: &'a str,
     /// Distinguishes this operation from others of the same hook. Retries keep it.
@@ -74,6 +76,10 @@ struct Invocation<'a> {
     member: u64,
     variables: Environment,
     progress: Progress,
+    /// Replaces the instance's own.
+    runner: Option<Arc<dyn CommandRunner>>,
+    /// Receives a copy of the output.
+    listener: Option<UnboundedSender<Vec<u8>>>,
 }
 
 impl Invocation<'_> {
@@ -84,7 +90,13 @@ impl Invocation<'_> {
             member,
             variables: Environment::new(),
             progress,
+            runner: None,
+            listener: None,
         }
+    }
+
+    fn set(&mut self, variable: &str, value: impl ToString) {
+        self.variables.insert(variable.to_owned(), value.to_string());
     }
 }
 
@@ -176,9 +188,7 @@ impl HookRunner {
         } else {
             "unknown"
         };
-        invocation
-            .variables
-            .insert("HOLDFAST_TAIL".to_owned(), tail.to_owned());
+        invocation.set("HOLDFAST_TAIL", tail);
         self.run(input, invocation).await?;
         // A fence is never taken over from an earlier agent, because hooks may have outlived that agent.
         if matches!(
@@ -220,89 +230,13 @@ impl HookRunner {
                 .await
                 .map(drop);
         }
-        let mut set = |name: &str, value| invocation.variables.insert(name.to_owned(), value);
-        if task.hook == "shard_add" {
-            set("HOLDFAST_INITIAL_SHARDS", task.initial_shards.to_string());
+        match task.hook.as_str() {
+            "dump" => return self.dump(input, invocation).await,
+            "load" => return self.load(input, invocation, task.restore_to_wall_ms).await,
+            "shard_add" => invocation.set("HOLDFAST_INITIAL_SHARDS", task.initial_shards),
+            _ => {}
         }
-        if !matches!(task.hook.as_str(), "dump" | "load") {
-            return self.run(input, invocation).await.map(drop);
-        }
-        let file = self.prepare_backup_file().await?;
-        let inner = self
-            .sandbox
-            .as_ref()
-            .map_or_else(|| file.clone(), |sandbox| sandbox.backup_file());
-        set("HOLDFAST_BACKUP_FILE", inner.to_string_lossy().into_owned());
-        if task.hook == "dump" {
-            self.dump(input, invocation, &file).await
-        } else {
-            self.load(input, invocation, &file, task.restore_to_wall_ms).await
-        }
-    }
-
-    async fn dump(&self, input: &GroupInput, invocation: Invocation<'_>, file: &Path) -> Result<(), String> {
-        let hook = async {
-            let hook = self.run(input, invocation);
-            let output = match &self.sandbox {
-                Some(sandbox) => sandbox.dump(file, self.hooks.tag, hook).await?,
-                None => hook.await?,
-            };
-            let output = String::from_utf8_lossy(&output);
-            let archive_from = output
-                .lines()
-                .rev()
-                .find_map(|line| line.strip_prefix("archive_from="));
-            match archive_from {
-                _ if !input.assignment.archives => Ok(String::new()),
-                Some(name) => Ok(name.trim().to_owned()),
-                None => Err(
-                    "hook dump must print `archive_from=NAME`, because the component has `archive`"
-                        .to_owned(),
-                ),
-            }
-        };
-        self.transfer.dump(&input.assignment, file, hook).await
-    }
-
-    async fn load(
-        &self,
-        input: &GroupInput,
-        mut invocation: Invocation<'_>,
-        file: &Path,
-        to_wall_ms: u64,
-    ) -> Result<(), String> {
-        let archive = self.directory(match &self.sandbox {
-            Some(sandbox) => sandbox.root.join("archive"),
-            None => file.with_file_name("archive"),
-        });
-        if to_wall_ms != 0 {
-            let time = if to_wall_ms >= END_OF_ARCHIVE {
-                "latest".to_owned()
-            } else {
-                to_wall_ms.to_string()
-            };
-            invocation
-                .variables
-                .insert("HOLDFAST_RESTORE_TO".to_owned(), time);
-            invocation.variables.insert(
-                "HOLDFAST_ARCHIVE".to_owned(),
-                archive.path.to_string_lossy().into_owned(),
-            );
-            archive::download(&archive, &input.assignment).await?;
-        }
-        let hook = async {
-            let hook = async { self.run(input, invocation).await.map(drop) };
-            match &self.sandbox {
-                Some(sandbox) => sandbox.load(file, self.hooks.tag, hook).await,
-                None => hook.await,
-            }
-        };
-        let loaded = self.transfer.load(&input.assignment, file, hook).await;
-        if to_wall_ms == 0 {
-            loaded
-        } else {
-            loaded.and(archive.erase().await)
-        }
+        self.run(input, invocation).await.map(drop)
     }
 
     /// Renders the files of the next version beside the current ones, and returns the input of its `validate` hook.
@@ -397,6 +331,10 @@ impl HookRunner {
             tail.extend(output);
             let excess = tail.len().saturating_sub(PROGRESS_BYTES);
             tail.drain(..excess);
+            if let Some(listener) = &invocation.listener {
+                // It stops listening only together with the hook.
+                let _ = listener.send(output.to_vec());
+            }
         };
         let labels = [("hook", name.to_owned())];
         self.monitor.hook_runs.get_or_create(&labels).inc();
@@ -404,7 +342,8 @@ impl HookRunner {
         let term = input.assignment.term;
         tracing::info!(instance, hook = name, term, "running a hook");
         let limit = duration_or(hook.timeout_ms, default_limit);
-        let hooks = self.hooks.masking(&input.secrets.redactor);
+        let mut hooks = self.hooks.masking(&input.secrets.redactor);
+        hooks.runner = invocation.runner.clone().unwrap_or(hooks.runner);
         let result = hooks.run(&hook.command, &environment, limit, keep_tail).await;
         result.map_err(|error| {
             self.monitor.hook_failures.get_or_create(&labels).inc();
@@ -424,31 +363,6 @@ impl HookRunner {
             Some(data) => format!("{}:{}", data.uid(), data.gid()),
             None => self.hooks.user.clone(),
         }
-    }
-
-    /// Returns a path in a new directory that the instance's user can write to, beside the directory for an archive.
-    async fn prepare_backup_file(&self) -> Result<PathBuf, String> {
-        let dir = if self.is_in_container {
-            self.paths.exchange().join("backup")
-        } else {
-            self.paths.backup()
-        };
-        let user = self.file_owner();
-        let file = dir.join("dump");
-        let prepare = move || {
-            volume::erase(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))?;
-            // Before the user can put a link in its place.
-            create_owned_directory(&dir.join("archive"), &user)?;
-            create_owned_directory(&dir, &user)?;
-            let protected = crate::privacy::set_mode(&dir, 0o700);
-            protected
-                .map(|()| file)
-                .map_err(|error| format!("cannot protect {}: {error}", dir.display()))
-        };
-        self.blocking
-            .run(prepare)
-            .await
-            .map_err(|error| error.to_string())?
     }
 
     /// Returns the stored digests, in the order of [`files::DIGESTS`].

@@ -1,9 +1,8 @@
 //! Copies files between the agent's data directory and a sandbox.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -13,18 +12,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Sandbox;
 use crate::command::{CommandSpec, with_output};
-use crate::command_runner::CommandRunner;
 use crate::digests::{DIGESTS, write_digest};
 use crate::secrets::VALUES;
 use crate::store::{FILES, InstancePaths, TOPOLOGY};
 use crate::variables::Environment;
 
-/// Size of the parts in which a backup is copied in. It is below gRPC's default limit on messages.
-const PART_BYTES: u64 = 3 * 1024 * 1024;
 /// Maximum size of the list of an instance's digests.
 const DIGESTS_BYTES: usize = 1024;
-/// Time limit for copying a backup out.
-const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+/// Time limit for the agent's own commands, some of which copy a backup.
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Sandbox {
     /// Copies in the secrets, the topology, the rendered files and their digests that have changed since the last call.
@@ -70,71 +66,6 @@ impl Sandbox {
         .await
     }
 
-    /// Returns the path of the file that `dump` writes and `load` reads.
-    pub fn backup_file(&self) -> PathBuf {
-        self.root.join("backup")
-    }
-
-    /// Runs a `dump` hook, and moves its file to `local`.
-    pub async fn dump<T>(
-        &self,
-        local: &Path,
-        tag: u64,
-        hook: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        self.remove_backup(tag).await?;
-        let copied = async {
-            let output = hook.await?;
-            self.copy_out(local.to_owned(), tag).await.map(|()| output)
-        };
-        let copied = copied.await;
-        let removed = self.remove_backup(tag).await;
-        copied.and_then(|output| removed.map(|()| output))
-    }
-
-    /// Copies `local` in, and runs a `load` hook on it.
-    pub async fn load(
-        &self,
-        local: &Path,
-        tag: u64,
-        hook: impl Future<Output = Result<(), String>>,
-    ) -> Result<(), String> {
-        let local = local.to_owned();
-        let file = Arc::new(self.on_host(move || File::open(local)).await?);
-        for index in 0_u64.. {
-            let file = file.clone();
-            let mut part = Vec::new();
-            let read = move || (&*file).take(PART_BYTES).read_to_end(&mut part).map(|_| part);
-            let part = self.on_host(read).await?;
-            if part.is_empty() && index > 0 {
-                break;
-            }
-            self.write(&self.backup_file(), part, index > 0).await?;
-        }
-        hook.await.and(self.remove_backup(tag).await)
-    }
-
-    async fn copy_out(&self, local: PathBuf, tag: u64) -> Result<(), String> {
-        let file = Arc::new(self.on_host(move || File::create(local)).await?);
-        let command = self.on_backup(&["cat"]);
-        let environment = Environment::new();
-        let failed = |status: tonic::Status| format!("cannot copy the dump: {}", status.message());
-        let outputs = self.exec(own_command(&command, &environment, tag)).await;
-        let mut outputs = outputs.map_err(failed)?;
-        let mut complaint = Vec::new();
-        while let Some(output) = outputs.next().await {
-            let ExecOutput { data, is_stderr } =
-                output.map_err(|status| with_output(failed(status), &complaint))?;
-            if is_stderr {
-                complaint = data;
-            } else {
-                let file = file.clone();
-                self.on_host(move || (&*file).write_all(&data)).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Runs one of the agent's own commands, and returns at most `limit` bytes of its output.
     pub async fn output(&self, command: &[&str], tag: u64, limit: usize) -> Result<Vec<u8>, String> {
         let command: Vec<String> = command.iter().map(|part| (*part).to_owned()).collect();
@@ -156,24 +87,6 @@ impl Sandbox {
             }
         }
         Ok(stdout)
-    }
-
-    async fn remove_backup(&self, tag: u64) -> Result<(), String> {
-        let command = self.on_backup(&["rm", "-f"]);
-        let environment = Environment::new();
-        let removed = self
-            .run(own_command(&command, &environment, tag), &mut |_| {})
-            .await;
-        removed
-            .map(drop)
-            .map_err(|error| format!("cannot remove the dump: {error}"))
-    }
-
-    fn on_backup(&self, command: &[&str]) -> Vec<String> {
-        let parts = command.iter().map(|part| (*part).to_owned());
-        parts
-            .chain([self.backup_file().to_string_lossy().into_owned()])
-            .collect()
     }
 
     /// Creates a file and its directory, or appends to it.
@@ -201,7 +114,11 @@ impl Sandbox {
     }
 }
 
-fn own_command<'a>(command: &'a [String], environment: &'a Environment, tag: u64) -> CommandSpec<'a> {
+pub(super) fn own_command<'a>(
+    command: &'a [String],
+    environment: &'a Environment,
+    tag: u64,
+) -> CommandSpec<'a> {
     CommandSpec {
         command,
         environment,

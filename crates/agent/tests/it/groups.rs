@@ -42,7 +42,7 @@ impl Member {
     pub fn set_hook(&mut self, name: &str, script: &str) {
         let hook = Hook {
             command: shell(script),
-            timeout_ms: 0,
+            ..Hook::default()
         };
         self.group.hooks.insert(name.to_owned(), hook);
     }

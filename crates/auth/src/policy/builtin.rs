@@ -10,6 +10,8 @@ pub const ADMINS_GROUP: &str = "holdfast:admins";
 pub const AGENTS_GROUP: &str = "holdfast:agents";
 /// The certificate organization that has the role `holdfast:load-balancer`.
 pub const LOAD_BALANCERS_GROUP: &str = "holdfast:load-balancers";
+/// The certificate organization that has the role `holdfast:etcd-client`.
+const ETCD_CLIENTS_GROUP: &str = "holdfast:etcd-clients";
 
 fn rule(verbs: &str, resources: &str) -> Rule {
     let list = |names: &str| names.split(' ').map(str::to_owned).collect();
@@ -40,6 +42,13 @@ pub(crate) fn builtin_roles() -> BTreeMap<String, Role> {
         ("admin", vec![rule("*", "*")]),
         ("agent", vec![rule("attach", "hosts")]),
         (
+            "holdfast:etcd-client",
+            vec![Rule {
+                namespaces: vec!["default".to_owned()],
+                ..rule("read write", "keys")
+            }],
+        ),
+        (
             "holdfast:load-balancer",
             vec![rule("read report", "services"), rule("read", "certificates")],
         ),
@@ -53,6 +62,7 @@ pub(crate) fn builtin_bindings() -> impl Iterator<Item = Binding> {
     [
         (ADMINS_GROUP, "admin"),
         (AGENTS_GROUP, "agent"),
+        (ETCD_CLIENTS_GROUP, "holdfast:etcd-client"),
         (LOAD_BALANCERS_GROUP, "holdfast:load-balancer"),
     ]
     .into_iter()

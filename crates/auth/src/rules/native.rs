@@ -243,6 +243,15 @@ fn backups() -> Vec<Rule> {
             name => on_service(Read, Backups, &r.namespace, name, ""),
         }),
         Rule::by_request("Get", move |r: v1::BackupRequest| whole(Read, &r.backup)),
+        Rule::by_request("Restore", move |r: v1::RestoreBackupRequest| {
+            let mut names = r.backup.split('/');
+            let namespace = names.next().unwrap_or_default();
+            let service = Permission::on(Apply, Services, namespace, names.next().unwrap_or_default());
+            let mut demand = whole(Restore, &r.backup);
+            demand.requirements.push(Requirement::Permission(service));
+            demand
+        })
+        .audited(),
         Rule::by_request("Delete", move |r: v1::BackupRequest| whole(Delete, &r.backup)).audited(),
         Rule::by_request("Upload", move |r: v1::UploadBackupRequest| {
             let mut request = r.part.unwrap_or_default();
@@ -252,9 +261,13 @@ fn backups() -> Vec<Rule> {
             part(Write, request)
         })
         .long_lived(),
-        Rule::by_request("Download", move |r| part(Restore, r))
-            .audited()
-            .long_lived(),
+        Rule::by_request("Download", move |r: v1::BackupPartRequest| {
+            // The request for the archive's names stands for those of its files.
+            let is_file = r.archive && !r.file.is_empty();
+            part(Restore, r).unaudited_if(is_file)
+        })
+        .audited()
+        .long_lived(),
     ]
 }
 

@@ -1,5 +1,5 @@
 //! Takes a set whenever the log archive continues none until now: at first, after a gap, after the time has gone back,
-//! and after the key has changed. Without a schedule it also takes one a day, since the archive is kept and replayed from the sets on.
+//! and after the key has changed. Without a schedule it also takes one an hour, since the archive is kept and replayed from the sets on.
 //!
 //! Partitions without a quorum are left out, so that the others get their sets. A complete set follows when they are back.
 
@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The longest delay between sets that do not help. Each of them counts against the retention of older ones.
 const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
 /// The age of the newest set at which a cluster without a schedule takes another.
-const MAX_SET_AGE_MS: u64 = 24 * 3600 * 1000;
+const MAX_SET_AGE_MS: u64 = 3600 * 1000;
 
 /// Whether the archive continues a set until now, as far as this node has checked it.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -186,7 +186,7 @@ impl Checker {
                     self.next_check = now + CHECK_INTERVAL;
                 }
                 if age_ms >= MAX_SET_AGE_MS && !has_schedule(core) {
-                    take_set(core, archiver, &self.lost, "daily").await;
+                    take_set(core, archiver, &self.lost, "hourly").await;
                 }
             }
             Coverage::Pending => {}
@@ -255,7 +255,7 @@ impl Check {
     }
 }
 
-fn has_schedule(core: &Core) -> bool {
+pub(crate) fn has_schedule(core: &Core) -> bool {
     let schedule = core.read_meta(|view| records::schedule(view, 0));
     let schedule = schedule.ok().flatten().flatten();
     schedule.is_some_and(|schedule| schedule.settings.interval_ms != 0 && !schedule.settings.paused)

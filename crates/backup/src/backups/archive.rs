@@ -4,11 +4,12 @@ use auth::Call;
 use machine::record::meta::service_space;
 use proto::v1;
 use repository::{Archive, BackupSource, PartId, Repository};
+use service_machine::backup::STREAMS_BACKUPS;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use types::limits::ARCHIVE_FILE_BYTES;
 
-use super::{Backups, authorize, specs};
+use super::{Backups, authorize, specs, upload};
 
 /// Number of files that a node receives at a time.
 pub(super) const CONCURRENT_FILES: usize = 4;
@@ -24,6 +25,7 @@ pub(super) async fn upload(
     let archive = Archive {
         source: BackupSource::new(&file.namespace, &file.service).map_err(Status::invalid_argument)?,
         space: file.space,
+        generation: file.generation,
         part: PartId::new(&file.component, file.shard).map_err(Status::invalid_argument)?,
     };
     Archive::check_name(&file.name).map_err(Status::invalid_argument)?;
@@ -49,18 +51,18 @@ pub(super) async fn upload(
     }
     let _permit = backups.archive_permits.acquire().await;
     // If the agent is gone, so is its next message.
-    let _ = responses
-        .send(v1::UploadBackupResponse {
-            granted: true,
-            stored: false,
-        })
-        .await;
+    let _ = responses.send(upload::granted(false)).await;
     let content = receive(&mut requests).await?;
     let bytes = content.len() as u64;
+    let marks_end = backups.core.map().version() >= STREAMS_BACKUPS;
     let store = move |repository: Repository| async move {
         repository
             .archive_file(&archive, &file.name, content.into())
-            .await
+            .await?;
+        if marks_end {
+            repository.mark_archive_end(&archive).await?;
+        }
+        Ok(())
     };
     backups.query(store).await?;
     backups.shared.metrics.backups.uploaded_bytes.inc_by(bytes);

@@ -2,12 +2,13 @@
 
 use auth::{Call, Permission, Requirement, Resource, Verb};
 use proto::v1;
-use repository::{BackupName, PartId};
+use repository::BackupName;
 use service_machine::workload::hook;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
-use super::{Backups, unless_not_found};
+use super::transfer::parse_part;
+use super::{Backups, sources_of, unless_not_found};
 
 /// Checks that the caller may upload ([`Verb::Write`]) or download ([`Verb::Restore`]) a part: it has that permission,
 /// or is the agent of the host that runs the part's `dump` or `load` hook.
@@ -16,7 +17,7 @@ pub(super) async fn check(
     call: &Call,
     verb: Verb,
     name: &BackupName,
-    part: &PartId,
+    part: &v1::BackupPartRequest,
 ) -> Result<(), Status> {
     let namespace = name.source().namespace();
     let service = name.source().service();
@@ -31,6 +32,21 @@ pub(super) async fn check(
     let mut allowed = vec![Requirement::Permission(permission.clone())];
     for (namespace, name) in services {
         let request = Request::new(v1::ServiceRequest { namespace, name });
+        if part.component.is_empty() {
+            let view = unless_not_found(backups.orchestrator.services.get(request).await)?;
+            let instances = view.unwrap_or_default().instances;
+            // Only an instance that has not run yet loads its volume.
+            let has_task = |instance: &&v1::Instance| {
+                instance.ordinal == part.shard && instance.ran == (verb == Verb::Write)
+            };
+            let map = backups.core.map();
+            let hosts = instances
+                .iter()
+                .filter(has_task)
+                .filter_map(|instance| map.hosts.iter().find(|host| host.id == instance.host));
+            allowed.extend(hosts.map(|host| Requirement::Host(host.name.clone())));
+            continue;
+        }
         let topology = unless_not_found(backups.orchestrator.groups.topology(request).await)?;
         let groups = topology.unwrap_or_default().groups;
         allowed.extend(
@@ -40,6 +56,7 @@ pub(super) async fn check(
                 .map(Requirement::Host),
         );
     }
+    let (_, part) = parse_part(part)?;
     require_any(
         call,
         &allowed,
@@ -95,7 +112,7 @@ async fn restored_from(backups: &Backups, backup: &str) -> Result<Vec<(String, S
         .insert(proto::metadata::ALLOW_PARTIAL, value);
     let listed = backups.orchestrator.services.list(request).await?.into_inner();
     let views = listed.services.into_iter();
-    let views = views.filter(|view| view.spec.as_ref().is_some_and(|spec| spec.restore_from == backup));
+    let views = views.filter(|view| sources_of(view).iter().any(|source| source == backup));
     let found: Vec<_> = views.map(|view| (view.namespace, view.name)).collect();
     match listed.unavailable.first() {
         Some(service) if found.is_empty() => Err(Status::unavailable(service.reason.clone())),
@@ -104,8 +121,8 @@ async fn restored_from(backups: &Backups, backup: &str) -> Result<Vec<(String, S
 }
 
 /// The name of the host on which a group runs `hook` now, if `part` is that group's.
-fn host_running(group: &v1::GroupInfo, hook: &str, part: &PartId) -> Option<String> {
-    let is_own = PartId::new(&group.component, group.shard).as_ref() == Ok(part);
+fn host_running(group: &v1::GroupInfo, hook: &str, part: &v1::BackupPartRequest) -> Option<String> {
+    let is_own = (&group.component, group.shard) == (&part.component, part.shard);
     let task = group.hook.as_ref().filter(|task| is_own && task.name == hook)?;
     let runs = |member: &&v1::MemberInfo| {
         member

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use machine::record::meta::DEFAULT_NAMESPACE;
+use machine::record::meta::{DEFAULT_NAMESPACE, service_space};
 use prost::Message;
 use proto::v1;
 use repository::{Archive, BackupManifest, BackupName, BackupPart, Cause, Error, Hash, Repository};
@@ -37,34 +37,77 @@ pub(super) async fn locate(
     Ok(None)
 }
 
-/// The archived files that continue a part, with the times at which they were stored.
-pub(super) async fn continuation(
-    cluster: &Repository,
-    name: &BackupName,
-    manifest: &BackupManifest,
-    part: &BackupPart,
-) -> Result<(Archive, Vec<(String, u64)>), Error> {
-    let archive = Archive {
+pub(super) fn archive_of(name: &BackupName, manifest: &BackupManifest, part: &BackupPart) -> Archive {
+    Archive {
         source: name.source().clone(),
         space: manifest.space,
         part: part.id(),
-    };
-    if part.archive_from.is_empty() {
-        return Ok((archive, Vec::new()));
+        generation: manifest.generation,
     }
-    let files = cluster.archived_files(&archive, &part.archive_from).await?;
-    Ok((archive, files))
+}
+
+/// Sets the `archive_end_wall_ms` of each part.
+async fn find_archive_ends(
+    cluster: &Repository,
+    name: &BackupName,
+    manifest: &BackupManifest,
+    backup: &mut v1::Backup,
+) -> Result<(), Error> {
+    for (shown, part) in backup.parts.iter_mut().zip(&manifest.parts) {
+        if !part.archive_from.is_empty() {
+            let archive = archive_of(name, manifest, part);
+            shown.archive_end_wall_ms = cluster.archive_end_ms(&archive, &part.archive_from).await?;
+        }
+    }
+    Ok(())
+}
+
+/// For each service of these clusters, the backup that comes closest to a time, with the ends of its archives.
+pub(crate) async fn list_in(
+    repository: &Repository,
+    clusters: &[u64],
+    wall_ms: u64,
+) -> Result<Vec<v1::Backup>, Error> {
+    let mut newest: BTreeMap<_, (Repository, BackupName, BackupManifest)> = BTreeMap::new();
+    for cluster in clusters
+        .iter()
+        .map(|id| repository.for_cluster(types::ClusterId(*id)))
+    {
+        for source in cluster.backup_sources(None).await? {
+            let backups = cluster.backups(&source).await?.into_iter();
+            for (name, manifest) in backups.filter_map(|(name, manifest)| Some((name, manifest.ok()?))) {
+                let is_newer = newest
+                    .get(&source)
+                    .is_none_or(|(_, _, known)| known.started_wall_ms <= manifest.started_wall_ms);
+                if is_newer && manifest.finished_wall_ms <= wall_ms {
+                    newest.insert(source.clone(), (cluster.clone(), name, manifest));
+                }
+            }
+        }
+    }
+    let mut found = Vec::new();
+    for (cluster, name, manifest) in newest.values() {
+        let mut backup = describe_complete(cluster, name, manifest);
+        find_archive_ends(cluster, name, manifest, &mut backup).await?;
+        found.push(backup);
+    }
+    Ok(found)
 }
 
 pub(super) fn not_found(name: &BackupName) -> Status {
     Status::not_found(format!("backup {name} not found"))
 }
 
+fn uploaded_bytes(part: &BackupPart) -> u64 {
+    let summary = part.summary.as_ref();
+    summary.map_or(part.size_bytes, |summary| summary.uploaded_bytes)
+}
+
 fn describe(repository: &Repository, name: &BackupName, parts: &[BackupPart]) -> v1::Backup {
     let describe_part = |part: &BackupPart| v1::BackupPart {
         component: part.component.clone(),
         shard: part.shard,
-        bytes: part.size_bytes,
+        bytes: part.content_bytes(),
         checksum: Hash::from_slice(&part.hash)
             .map(|hash| hash.to_string())
             .unwrap_or_default(),
@@ -76,7 +119,8 @@ fn describe(repository: &Repository, name: &BackupName, parts: &[BackupPart]) ->
         namespace: name.source().namespace().to_owned(),
         service: name.source().service().to_owned(),
         id: name.id().to_owned(),
-        bytes: parts.iter().map(|part| part.size_bytes).sum(),
+        bytes: parts.iter().map(BackupPart::content_bytes).sum(),
+        uploaded_bytes: parts.iter().map(uploaded_bytes).sum(),
         parts: parts.iter().map(describe_part).collect(),
         cluster_id: repository.cluster().0,
         ..v1::Backup::default()
@@ -97,17 +141,30 @@ pub(super) async fn list(backups: &Backups, request: v1::ServiceRequest) -> Resu
     let only = (!request.name.is_empty())
         .then(|| parse_source(&request))
         .transpose()?;
+    let map = backups.core.map();
     let list = move |repository: Repository| async move {
+        let ancestors = map.cluster.as_ref().map_or(&[][..], |cluster| &cluster.ancestors);
         let mut found = BTreeMap::new();
         for cluster in repository.backup_clusters().await? {
             let sources = match &only {
                 Some(source) => vec![source.clone()],
                 None => cluster.backup_sources(Some(namespace_of(&request))).await?,
             };
+            let is_lineage =
+                cluster.cluster() == repository.cluster() || ancestors.contains(&cluster.cluster().0);
             for source in sources {
+                let service = service_space(source.namespace(), source.service());
+                let space = map
+                    .namespaces
+                    .iter()
+                    .find(|space| space.name == service)
+                    .map(|space| space.id);
                 for (name, manifest) in cluster.backups(&source).await? {
                     let backup = match manifest {
-                        Ok(manifest) => describe_complete(&cluster, &name, &manifest),
+                        Ok(manifest) => v1::Backup {
+                            is_own: is_lineage && space == Some(manifest.space),
+                            ..describe_complete(&cluster, &name, &manifest)
+                        },
                         Err(error) => v1::Backup {
                             error: error.reason(),
                             ..describe(&cluster, &name, &[])
@@ -161,10 +218,7 @@ pub(super) async fn get(
             Some(spec) => specs::with_shards_of(v1::Spec::decode(&*spec).map_err(corrupt)?, &own),
             None => own,
         });
-        for (shown, part) in backup.parts.iter_mut().zip(&manifest.parts) {
-            let (_, files) = continuation(&cluster, &name, &manifest, part).await?;
-            shown.archive_end_wall_ms = files.iter().map(|(_, stored_ms)| *stored_ms).max().unwrap_or(0);
-        }
+        find_archive_ends(&cluster, &name, &manifest, &mut backup).await?;
         Ok(Some(backup))
     };
     backups.query(read).await?.ok_or(missing)
@@ -199,7 +253,7 @@ pub(super) async fn delete(backups: &Arc<Backups>, name: BackupName) -> Result<u
         cluster.retire_backup(&backup).await?;
         Ok(Some((
             cluster.cluster(),
-            parts.iter().map(|part| part.size_bytes).sum(),
+            parts.iter().map(BackupPart::content_bytes).sum(),
         )))
     };
     let retired = backups.query(retire).await?;
@@ -207,7 +261,9 @@ pub(super) async fn delete(backups: &Arc<Backups>, name: BackupName) -> Result<u
     backups.shared.metrics.backups.deleted.inc();
     tracing::info!(backup = %name, "deleted backup");
     let purge = move |repository: Repository| async move {
-        repository.for_cluster(cluster).purge_backup(&name).await
+        let repository = repository.for_cluster(cluster);
+        repository.purge_backup(&name).await?;
+        repository.collect_chunks(name.source()).await.map(drop)
     };
     let owner = backups.clone();
     retention::in_background(backups, async move { owner.with_repository(purge).await }).await;

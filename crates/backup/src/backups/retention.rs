@@ -19,16 +19,40 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a caller waits for data to be deleted before that continues in the background.
 const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
+/// Number of backups that the default schedule keeps.
+const DEFAULT_KEEP: usize = 7;
+
 /// What a service retains.
 #[derive(Clone, Copy)]
 pub(super) struct Policy {
-    /// The number of backups. 0 keeps all.
+    /// The number of backups. 0 keeps all, except for the older ones of the default schedule.
     pub(super) keep: usize,
+    pub(super) is_default_schedule: bool,
     /// With an archive, the earliest time to which a restore must be possible.
     pub(super) restorable_since_ms: Option<u64>,
 }
 
 impl Policy {
+    /// Those of a service's backups, oldest first, that it does not retain.
+    fn expired(self, backups: Vec<(BackupName, BackupManifest)>) -> Vec<BackupName> {
+        let first_base = self.first_base(&backups).unwrap_or(backups.len());
+        let counts =
+            |manifest: &BackupManifest| self.keep > 0 || (self.is_default_schedule && manifest.is_scheduled);
+        let counted: Vec<_> = backups
+            .into_iter()
+            .enumerate()
+            .filter(|(_, (_, manifest))| counts(manifest))
+            .collect();
+        let surplus = counted
+            .len()
+            .saturating_sub(if self.keep > 0 { self.keep } else { DEFAULT_KEEP });
+        let expired = counted
+            .into_iter()
+            .take(surplus)
+            .filter(|(index, _)| *index < first_base);
+        expired.map(|(_, (name, _))| name).collect()
+    }
+
     /// The index of the oldest of `backups` that a restore to a time needs.
     fn first_base(self, backups: &[(BackupName, BackupManifest)]) -> Option<usize> {
         let since_ms = self.restorable_since_ms?;
@@ -66,21 +90,12 @@ pub(super) async fn retire_expired(
     space: u32,
     policy: Policy,
 ) -> Result<(), Status> {
-    if policy.keep == 0 {
-        return Ok(());
-    }
-    let mut listed = own_backups(backups, source, space).await?;
-    let surplus = listed.len().saturating_sub(policy.keep);
-    listed.truncate(
-        policy
-            .first_base(&listed)
-            .map_or(surplus, |first| first.min(surplus)),
-    );
+    let listed = policy.expired(own_backups(backups, source, space).await?);
     if listed.is_empty() {
         return Ok(());
     }
     let restores = backups.restores().await?;
-    for (name, _) in listed {
+    for name in listed {
         let full_name = name.to_string();
         if restores.iter().all(|(backup, _)| *backup != full_name) {
             let retire = move |repository: Repository| async move { repository.retire_backup(&name).await };
@@ -98,7 +113,10 @@ pub(super) async fn clean_up_after(backups: &Arc<Backups>, name: BackupName, spa
     let work = async move {
         sweep(&owner, name.source()).await?;
         trim_archives(&owner, name.source(), space, policy).await?;
-        let trim = move |repository: Repository| async move { repository.trim_backup(&name).await };
+        let trim = move |repository: Repository| async move {
+            repository.trim_backup(&name).await?;
+            repository.collect_chunks(name.source()).await.map(drop)
+        };
         owner.with_repository(trim).await
     };
     in_background(backups, work).await;
@@ -121,20 +139,34 @@ async fn trim_archives(
         .iter()
         .enumerate()
         .filter(|(index, (name, _))| *index >= first || is_restored(name));
-    let mut from: BTreeMap<PartId, String> = BTreeMap::new();
+    let mut from: BTreeMap<(u64, PartId), String> = BTreeMap::new();
     // A later backup may come from a replica that lags.
-    for part in needed
-        .flat_map(|(_, (_, manifest))| &manifest.parts)
-        .filter(|part| !part.archive_from.is_empty())
-    {
-        let lowest = from.entry(part.id()).or_insert_with(|| part.archive_from.clone());
-        *lowest = part.archive_from.clone().min(lowest.clone());
+    for (_, (_, manifest)) in needed {
+        for part in manifest.parts.iter().filter(|part| !part.archive_from.is_empty()) {
+            let lowest = from
+                .entry((manifest.generation, part.id()))
+                .or_insert_with(|| part.archive_from.clone());
+            *lowest = part.archive_from.clone().min(lowest.clone());
+        }
     }
-    for (part, from) in from {
+    if let Some(first) = from
+        .keys()
+        .next()
+        .map(|(generation, _)| *generation)
+        .filter(|first| *first > 0)
+    {
+        let source = source.clone();
+        let purge = move |repository: Repository| async move {
+            repository.purge_generations(&source, space, first).await
+        };
+        backups.with_repository(purge).await?;
+    }
+    for ((generation, part), from) in from {
         let archive = Archive {
             source: source.clone(),
             space,
             part,
+            generation,
         };
         let trim =
             move |repository: Repository| async move { repository.trim_archive(&archive, &from).await };
@@ -193,11 +225,8 @@ pub(super) async fn in_background(
 /// Deletes the data of a service's backups that are neither complete nor in progress.
 async fn sweep(backups: &Backups, source: &BackupSource) -> Result<(), Status> {
     sweep_archives(backups, source).await?;
-    let source = source.clone();
-    let list = move |repository: Repository| async move {
-        repository.expire_backup_tombstones(&source).await?;
-        repository.incomplete_backups(&source).await
-    };
+    let listed = source.clone();
+    let list = move |repository: Repository| async move { repository.incomplete_backups(&listed).await };
     let incomplete = backups.with_repository(list).await?;
     // A stale map could show an earlier service of the same name. With a current one, an operation that is not
     // running has ended, because it started before its data was listed.
@@ -210,7 +239,10 @@ async fn sweep(backups: &Backups, source: &BackupSource) -> Result<(), Status> {
             backups.with_repository(purge).await?;
         }
     }
-    Ok(())
+    let source = source.clone();
+    let expire =
+        move |repository: Repository| async move { repository.expire_backup_tombstones(&source).await };
+    backups.with_repository(expire).await
 }
 
 /// Sweeps all services periodically while this node leads the meta partition. Never returns.
@@ -235,5 +267,39 @@ pub(super) async fn sweep_periodically(backups: Arc<Backups>) {
                 );
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_schedule_deletes_only_its_own_backups() {
+        let backup = |number: u64| {
+            let manifest = BackupManifest {
+                is_scheduled: number != 2,
+                ..BackupManifest::default()
+            };
+            (
+                format!("a/b/20260301T120000Z-{number}").parse().unwrap(),
+                manifest,
+            )
+        };
+        let expired = |keep, is_default_schedule| -> Vec<u64> {
+            let policy = Policy {
+                keep,
+                is_default_schedule,
+                restorable_since_ms: None,
+            };
+            policy
+                .expired((1..=10).map(backup).collect())
+                .iter()
+                .map(BackupName::operation)
+                .collect()
+        };
+        assert_eq!(expired(0, true), [1, 3]);
+        assert_eq!(expired(0, false), [0; 0]);
+        assert_eq!(expired(7, true), [1, 2, 3]);
     }
 }

@@ -48,6 +48,8 @@ pub(super) struct Origin<'a> {
     pub(super) source: String,
     /// The repository in which the epochs of restores are recorded.
     pub(super) repository: Option<&'a Repository>,
+    /// If the hosts are lost too, the time to which their services' data is restored.
+    pub(super) data_time_ms: Option<u64>,
 }
 
 /// The map of the cluster that the new one succeeds. It must have a cluster record.
@@ -138,7 +140,10 @@ async fn plan(
     {
         tracing::warn!(%error, "failed to record the restore epoch");
     }
-    Ok(plan)
+    Ok(match origin.data_time_ms {
+        Some(time_ms) => plan.without_hosts(time_ms),
+        None => plan,
+    })
 }
 
 /// Creates a cluster that succeeds the one with this `map`. `fill` writes every partition.

@@ -81,6 +81,7 @@ pub fn import<'a>(
             command: "holdfast restore",
             source: "an etcd snapshot".to_owned(),
             repository: None,
+            data_time_ms: None,
         };
         // The latest version of a key is stored twice.
         let map = cluster::MapSource::Known(Box::new(map));

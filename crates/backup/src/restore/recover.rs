@@ -248,6 +248,7 @@ impl Recovery {
             let fill = move |cluster| self.fill(cluster, copied);
             let origin = cluster::Origin {
                 command: "holdfast recover",
+                data_time_ms: None,
                 source: format!(
                     "the survivors of cluster {}, with {} partitions lost",
                     ClusterId(self.report.cluster_id),

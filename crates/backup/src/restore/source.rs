@@ -1,6 +1,7 @@
 //! Selects the set to restore and describes its contents. Only manifests are read, and nothing is written.
 
 mod choose;
+mod latest;
 mod point_in_time;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,8 @@ use crate::snapshotter::sets;
 /// Selects a snapshot set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetSelector {
+    /// The end of the log archive, or the latest set if that is later.
+    Newest,
     /// The latest set that is complete according to its own manifest. For one namespace, it may lack other partitions.
     Latest,
     /// The set with this number, even if it is partial.
@@ -53,6 +56,8 @@ pub struct RestoreSource {
     is_latest: bool,
     /// A warning, if the latest time of the archive is requested and the repository has later data.
     later_data: Option<String>,
+    /// See [`RestoreSource::without_hosts`].
+    pub(super) data_time_ms: Option<u64>,
 }
 
 /// A summary of what a set would restore.
@@ -162,10 +167,13 @@ impl RestoreSource {
         scope: Scope,
         selector: SetSelector,
     ) -> Result<RestoreSource, RestoreError> {
-        let SetSelector::PointInTime { time_ms, set } = selector else {
-            return RestoreSource::from_set(repository, url, scope, selector).await;
-        };
-        RestoreSource::from_archive(repository, url, scope, time_ms, set).await
+        match selector {
+            SetSelector::Newest => RestoreSource::newest(repository, url, scope).await,
+            SetSelector::PointInTime { time_ms, set } => {
+                RestoreSource::from_archive(repository, url, scope, time_ms, set).await
+            }
+            _ => RestoreSource::from_set(repository, url, scope, selector).await,
+        }
     }
 
     async fn from_set(
@@ -195,6 +203,7 @@ impl RestoreSource {
             replay: None,
             is_latest: false,
             later_data: None,
+            data_time_ms: None,
         })
     }
 

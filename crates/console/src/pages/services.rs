@@ -312,6 +312,9 @@ impl Service {
                 @if let Some(drills) = self.record.drills.as_ref().filter(|drills| !drills.failure.is_empty()) {
                     (ui::notice(tone.max(Tone::Warn), prose(&format!("The last restore drill failed: {}", drills.failure))))
                 }
+                @if let Some(coverage) = self.view.coverage.as_ref().filter(|coverage| coverage.is_failing) {
+                    (ui::notice(tone.max(Tone::Warn), prose(&coverage.gap)))
+                }
                 @for conflict in &self.view.conflicts { (ui::notice(Tone::Warn, ui::prose(conflict))) }
                 @if !self.record.rotation_error.is_empty() {
                     (ui::notice(tone.max(Tone::Warn), prose(&self.record.rotation_error)))
@@ -349,6 +352,29 @@ impl Service {
         html! { @if !rows.is_empty() { section .card { (ui::properties(&rows)) } } }
     }
 
+    /// The latest moment that can be restored and the last drill, if the service has data.
+    fn coverage(&self, context: &Context) -> Markup {
+        let Some(coverage) = &self.view.coverage else {
+            return html! {};
+        };
+        let restorable = match coverage.restorable_wall_ms {
+            0 => html! { "No backup" },
+            wall_ms => ui::time(context, wall_ms),
+        };
+        let drills = self.record.drills.clone().unwrap_or_default();
+        let detail = html! {
+            @if !drills.failure.is_empty() {
+                "The last drill failed"
+            } @else if drills.passed_wall_ms > 0 {
+                "The last drill passed " (ui::time(context, drills.passed_wall_ms))
+            } @else {
+                "No drill yet"
+            }
+            @if !coverage.gap.is_empty() && !coverage.is_failing { "; " (ui::prose(&coverage.gap)) }
+        };
+        ui::stat("Restorable to", restorable, detail)
+    }
+
     fn summary(&self, context: &Context) -> Markup {
         let status = &self.status;
         let record = &self.record;
@@ -379,6 +405,7 @@ impl Service {
                 (ui::stat("Phase", phase_name(status),
                     html! { "Created " (ui::time(context, record.created_wall_ms)) }))
                 (ui::stat("Version", record.version, good))
+                (self.coverage(context))
                 @if let Some(rollout) = &status.rollout {
                     @let done = ready.filter(|instance| (instance.version, instance.restarts) == (rollout.to, rollout.restarts)).count();
                     @let tone = if rollout.back || rollout.failures > 0 { Tone::Warn } else { Tone::Busy };

@@ -169,7 +169,7 @@ fn interval_table(context: &Context, times: v1::RestorableTimes) -> Markup {
         let hint = if times.archiving {
             "The log archive continues no set yet. The cluster takes one by itself."
         } else {
-            "Set `snapshots.archive = true` on every controller to restore to any second."
+            "The log is not archived. Remove `snapshots.archive = false` from every controller to restore to any second."
         };
         return ui::empty("No restorable times", hint);
     }

@@ -53,7 +53,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// `Refused` if the service has no `dump` hook.
+    /// `Refused` if the service has neither a `dump` hook nor a volume of its own.
     pub async fn create_backup(&self, service: &ServiceName) -> Result<v1::Operation, Error> {
         let plan = self.plan_for_repository("Backups.Create");
         let send = |mut stub: Stub, request| async move { stub.create(request).await };
@@ -71,6 +71,22 @@ impl Client {
         let plan = self.plan_for_repository("Backups.Drill");
         let send = |mut stub: Stub, request| async move { stub.drill(request).await };
         self.unary(plan, service.to_request(), send).await
+    }
+
+    /// Replaces the data of a paused service by its backup `NAMESPACE/SERVICE/ID`, with the archive up to
+    /// `restore_to_wall_ms` unless that is 0. Not idempotent: a retry begins the restore again.
+    ///
+    /// # Errors
+    ///
+    /// `Refused` while an instance that has data is running.
+    pub async fn restore_backup(&self, backup: &str, restore_to_wall_ms: u64) -> Result<v1::Backup, Error> {
+        let request = v1::RestoreBackupRequest {
+            backup: backup.to_owned(),
+            restore_to_wall_ms,
+        };
+        let plan = self.plan_for_repository("Backups.Restore");
+        let send = |mut stub: Stub, request| async move { stub.restore(request).await };
+        self.unary(plan, request, send).await
     }
 
     /// Lists the complete backups of a service, or of its whole namespace if the name is empty. The service

@@ -3,6 +3,7 @@
 
 pub mod import;
 pub mod namespace;
+pub mod recency;
 mod replayed;
 
 use super::snapshot::Set;
@@ -28,7 +29,7 @@ Examples:
   holdfast restore --from file:///backup/holdfast --dry-run            show what would be restored
   holdfast restore --from file:///backup/holdfast --data-dir /var/lib/holdfast
   holdfast restore --from s3://bucket/prefix --at 2026-03-01T12:30 --data-dir /var/lib/holdfast
-  holdfast restore --from s3://bucket/prefix --to latest --data-dir /var/lib/holdfast
+  holdfast restore --from s3://bucket/prefix --without-hosts --data-dir /var/lib/holdfast
   holdfast restore --from holdfast-dev/snapshots --data-dir again/node-1/data
   holdfast dev --nodes 3 --data-dir again                              start a local cluster from that directory
   holdfast restore --namespace team-a --as team-a-before               restore a namespace into the running cluster
@@ -42,7 +43,7 @@ A restored cluster starts with one controller that holds all data. Other control
 directories and receive replicas. It has a new cluster ID, so the old cluster may keep running. Keys and leases are
 preserved, revisions jump forward, resumed watches fail as compacted, and writes from old sessions are rejected.
 
---to and --to-revision replay the log that the cluster has archived with `snapshots.archive`. `holdfast snapshot list`
+A cluster is restored to the latest moment. --to and --to-revision replay less of the archived log. `holdfast snapshot list`
 shows the times that can be restored. A time without a fraction includes its whole second.
 
 With --namespace, a controller in --endpoints restores one namespace under an unused name: its keys, its leases
@@ -50,8 +51,8 @@ with their remaining TTL, and its etcd users and secrets, but not its sessions. 
 restore completes. A restored service keeps its desired state and gets new instances. --from defaults to the cluster's
 own repository; any other must be reachable from the controller. Ctrl-C aborts the restore.
 
-A file in --from is a snapshot that `etcdctl snapshot save` took of etcd 3.4, etcd 3.5 or Holdfast. Its keys, history,
-revisions, leases, users and roles are preserved. It becomes the namespace `default` of a new cluster, or
+A file in --from is a snapshot that `etcdctl snapshot save` took of etcd 3.4, etcd 3.5 or Holdfast. Its keys, leases,
+users and roles are preserved, and its revision jumps forward. It becomes the namespace `default` of a new cluster, or
 with --as an empty or new namespace of the running one. The file is read by this command, not by a controller.
 
 S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. After an interruption, the
@@ -63,9 +64,9 @@ pub struct Args {
     /// ID of the source cluster, if the repository holds snapshots of several
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
-    /// Set ID, or `latest`
-    #[arg(long, value_name = "SET", default_value = "latest", conflicts_with = "at")]
-    set: Set,
+    /// Set ID, or `latest` [default: the latest; for a cluster, with all the archived log after it]
+    #[arg(long, value_name = "SET", conflicts_with = "at")]
+    set: Option<Set>,
     /// Use the latest set that existed at this UTC time, such as 2026-03-01T12:30
     #[arg(long, value_name = "TIME", value_parser = timestamp)]
     at: Option<u64>,
@@ -95,6 +96,9 @@ pub struct Args {
     /// Accept a set that is not encrypted, although the keyring cannot authenticate it
     #[arg(long, requires = "keyring")]
     allow_plaintext: bool,
+    /// Forget all hosts, and restore the data of their services from backups once new hosts have joined
+    #[arg(long, conflicts_with_all = ["namespace", "new_name"])]
+    without_hosts: bool,
     /// Restore only this namespace, or the service NAMESPACE/NAME, into the running cluster
     #[arg(short, long, value_name = "NAME", requires = "from_or_as")]
     pub namespace: Option<String>,
@@ -127,8 +131,8 @@ impl Args {
     /// The set that `--set` names, unless that is the latest.
     fn set_id(&self) -> Option<types::SnapshotSetId> {
         match self.set {
-            Set::Latest => None,
-            Set::Number(set) => Some(types::SnapshotSetId(set.0)),
+            None | Some(Set::Latest) => None,
+            Some(Set::Number(set)) => Some(types::SnapshotSetId(set.0)),
         }
     }
 
@@ -137,6 +141,7 @@ impl Args {
         match (self.to, self.at) {
             (Some(time_ms), _) => SetSelector::PointInTime { time_ms, set },
             (None, Some(wall_ms)) => SetSelector::Until(wall_ms),
+            (None, None) if self.set.is_none() => SetSelector::Newest,
             (None, None) => set.map_or(SetSelector::Latest, SetSelector::Number),
         }
     }
@@ -148,7 +153,7 @@ impl Args {
             Some(Source::EtcdSnapshot(_)) | None => "",
         };
         if self.import != import::Options::default() {
-            let text = "--partitions, --bump-revision and --skip-hash-check need an existing etcd snapshot file in --from";
+            let text = "--partitions, --keep-revisions, --bump-revision and --skip-hash-check need an existing etcd snapshot file in --from";
             return Err(Failure::usage(text));
         }
         if self.namespace.is_some() != self.new_name.is_some() {
@@ -165,6 +170,8 @@ impl Args {
 #[derive(Serialize)]
 struct Done {
     from: SetContents,
+    /// With `--without-hosts`.
+    services: Vec<recency::Part>,
     #[serde(flatten)]
     created: Created,
 }
@@ -258,20 +265,42 @@ pub(super) fn require_encrypted(set: &SetContents) -> Result {
     .with_hint("choose an encrypted set with --set, or pass --allow-plaintext if you trust this one"))
 }
 
+/// Finds what to restore. Of several clusters, it takes the one that has replaced the others.
+pub(super) async fn find(
+    url: &str,
+    keyring: Option<&Path>,
+    cluster: Option<ClusterId>,
+    selector: SetSelector,
+    env: &Env,
+) -> Result<RestoreSource> {
+    let found = match RestoreSource::find(url, keys(keyring)?, cluster, selector, env).await {
+        Err(RestoreError::AmbiguousCluster { url, found }) => {
+            match RestoreSource::successor(&url, || keys(keyring).unwrap_or_default(), &found, env).await {
+                None => Err(RestoreError::AmbiguousCluster { url, found }),
+                successor => RestoreSource::find(&url, keys(keyring)?, successor, selector, env).await,
+            }
+        }
+        found => found,
+    };
+    found.map_err(failure)
+}
+
 /// Runs the command.
 pub async fn run(args: &Args, output: &Output) -> Result {
     let env = Env::production();
     let from = args.repository()?;
     let target = Target::new(args.data_dir.as_deref(), args.dry_run)?;
-    let source = RestoreSource::find(
-        from,
-        keys(args.keyring.as_deref())?,
-        args.cluster,
-        args.selector(),
-        &env,
-    )
-    .await
-    .map_err(failure)?;
+    let mut source = find(from, args.keyring.as_deref(), args.cluster, args.selector(), &env).await?;
+    let mut services = Vec::new();
+    if args.without_hosts {
+        let time_ms = args.to.or(args.at).unwrap_or(if args.set_id().is_some() {
+            source.wall_ms()
+        } else {
+            u64::MAX
+        });
+        services = recency::of_services(&source, time_ms).await?;
+        source = source.without_hosts(time_ms);
+    }
     let mut from = source.contents();
     if args.keyring.is_some() && !args.allow_plaintext {
         require_encrypted(&from)?;
@@ -289,18 +318,22 @@ pub async fn run(args: &Args, output: &Output) -> Result {
         && let Ok(Some(until_ms)) = source.archived_until_ms().await
     {
         eprintln!(
-            "note: the log archive has the writes until {} UTC; --to latest restores them too",
+            "note: the log archive has the writes until {} UTC; without --set, they are restored too",
             date(until_ms)
         );
     }
     let mut done = Done {
         from,
+        services,
         created: Created::default(),
     };
-    let Some(target) = target else {
-        return output.show(&done, |output| table(output, &done.from, env.clock.wall_ms()));
+    let shown = |output: &Output| {
+        table(output, &done.from, env.clock.wall_ms()) + &recency::table(output, &done.services)
     };
-    output.table_only(|output| table(output, &done.from, env.clock.wall_ms()))?;
+    let Some(target) = target else {
+        return output.show(&done, shown);
+    };
+    output.table_only(shown)?;
     let fetched = Arc::default();
     let work = restore(&source, &target.host, &fetched);
     let restored = progress::bytes("restoring", &fetched, done.from.bytes + done.from.log_bytes, work).await;
@@ -398,8 +431,9 @@ pub(super) fn failure(error: RestoreError) -> Failure {
         }
         RestoreError::NotCovered { .. } => Failure::failed(text)
             .with_hint("--at TIME restores the latest set before a time, without the log"),
-        RestoreError::Archive(_) => Failure::failed(text)
-            .with_hint("nothing was restored; choose an earlier time, or restore a set without --to"),
+        RestoreError::Archive(_) => Failure::failed(text).with_hint(
+            "nothing was restored; choose an earlier time, or a set without the log, as with --set latest",
+        ),
         RestoreError::InsufficientSpace { .. } => {
             Failure::failed(text).with_hint("choose a --data-dir on a larger disk")
         }

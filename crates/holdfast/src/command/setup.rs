@@ -1,7 +1,7 @@
 //! `holdfast setup`: turns an installed package into a running, secure host. See `docs/design/setup.md`.
 //!
 //! ```text
-//! plan and check -> Planned -> keys, certificates -> Enrolled -> files, init -> Configured -> start -> Running
+//! plan and check -> Planned -> keys, certificates -> Enrolled -> files, init or restore -> Configured -> start -> Running
 //! --leave:  drain -> Drained -> stop, remove, revoke -> Left
 //! ```
 //!
@@ -22,6 +22,7 @@ pub(super) mod host;
 mod install;
 mod leave;
 mod plan;
+mod restore;
 pub(super) mod system;
 
 use crate::args::Global;
@@ -29,16 +30,18 @@ use crate::failure::{Failure, Result};
 use crate::output::Output;
 use auth::certificates::HostRole;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(clap::Args, Debug)]
-#[command(group(clap::ArgGroup::new("action").args(["new", "join", "invite", "admin", "leave"])))]
+#[command(group(clap::ArgGroup::new("action").args(["new", "restore", "join", "invite", "admin", "leave"])))]
 #[command(after_help = "\
 Examples:
-  holdfast setup --new                             on the first host; prints the next line
+  holdfast setup --new --repository s3://bucket    on the first host; prints the next line
   holdfast setup --join 10.0.0.1 --token TOKEN     on each other host
   holdfast setup --invite --roles agent,lb         on a controller; prints such a line
   holdfast setup --leave
+  holdfast setup --restore --repository s3://bucket --keyring FILE
 
 Run it as root. It checks the host first, and overwrites no data, key or edited file. After an interruption, repeat it.
 The token can also come from --token-file or HOLDFAST_JOIN_TOKEN, where other users cannot see it.")]
@@ -46,6 +49,18 @@ pub struct Args {
     /// Create a cluster; a reinstalled host joins instead, even if it was the first
     #[arg(long)]
     new: bool,
+    /// Bring back a cluster that has lost all its hosts, with the data of its services; other hosts then join it
+    #[arg(long, requires_all = ["repository", "keyring"])]
+    restore: bool,
+    /// With --restore, the copy of the lost cluster's keyring
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    keyring: Option<PathBuf>,
+    /// With --restore, the UTC time to return to, such as 2026-03-01T12:30:14 [default: the latest]
+    #[arg(long, requires = "restore", value_parser = crate::args::point_in_time)]
+    time: Option<u64>,
+    /// With --restore, the ID of the lost cluster, if the repository holds several
+    #[arg(long, value_name = "ID", requires = "restore")]
+    cluster: Option<types::ClusterId>,
     /// Join the cluster of this controller
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
@@ -93,6 +108,9 @@ struct Settings {
     /// Where a new cluster keeps hourly snapshots, its log archive and backups: s3://, gs://, az:// or a shared file:///
     #[arg(long, value_name = "URL", conflicts_with = "join")]
     repository: Option<String>,
+    /// Create a cluster without a repository, whose data is lost with its hosts
+    #[arg(long, conflicts_with_all = ["join", "repository"])]
+    no_backups: bool,
     /// Run the checks and show the files, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -121,11 +139,11 @@ pub async fn run(args: Args, global: &Global, output: Output) -> Result {
     if args.leave {
         return leave::run(global, &output).await;
     }
-    let plan = plan::make(&args, global).await?;
+    let plan = plan::make(&args, global, &output).await?;
     if args.settings.dry_run {
         return install::show(&plan.host, &output);
     }
-    install::run(plan, args.new, &output).await
+    install::run(plan, args.new || args.restore, &output).await
 }
 
 pub(super) fn require_root() -> Result {

@@ -1,5 +1,7 @@
 //! `holdfast status`: a summary of cluster health.
 
+mod backups;
+
 use super::Session;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, date};
@@ -20,11 +22,22 @@ pub struct Args {
     pub check: bool,
 }
 
+#[derive(serde::Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    status: v1::StatusResponse,
+    backups: Vec<backups::Coverage>,
+}
+
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
-    let status = session.call(session.cluster.status()).await?;
-    session.output.show(&status, |output| table(output, &status))?;
-    if args.check && !healthy(&status) {
+    let mut status = session.call(session.cluster.status()).await?;
+    let backups = backups::read(&session, &mut status).await;
+    let shown = Shown { status, backups };
+    session.output.show(&shown, |output| {
+        table(output, &shown.status) + &backups::table(output, &shown.backups)
+    })?;
+    if args.check && !healthy(&shown.status) {
         return Err(Failure::failed("the cluster is not healthy")
             .with_hint("see the problems above, and `holdfast node` and `holdfast partition`"));
     }

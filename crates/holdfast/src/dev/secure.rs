@@ -59,7 +59,6 @@ pub fn configure(plan: &Plan, node: &NodePlan, config: &mut Config) {
     config.tls.cert = cert;
     config.tls.key = key;
     config.auth.required = true;
-    config.snapshots.encrypt = true;
 }
 
 /// Creates the files that are missing, and renews certificates. A plaintext cluster has only the keyring.

@@ -126,6 +126,7 @@ fn new_cluster(request: &Bootstrap) -> Result<Cluster, Refusal> {
         return Err(refusal(RefusalKind::Invalid, text));
     }
     Ok(Cluster {
+        lost_hosts: None,
         id: request.cluster_id,
         version: request.version,
         restore_epoch: 1,

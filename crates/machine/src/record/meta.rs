@@ -150,6 +150,20 @@ pub struct Cluster {
     /// `None` until an operator changes it.
     #[prost(message, optional, tag = "16")]
     pub replication: Option<Replication>,
+    /// Set if it was restored without its hosts.
+    #[prost(message, optional, tag = "17")]
+    pub lost_hosts: Option<LostHosts>,
+}
+
+/// The hosts that a restore has left behind. Their services' data is restored from backups.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct LostHosts {
+    /// The highest id that one of them can have.
+    #[prost(uint64, tag = "1")]
+    pub last_host: u64,
+    /// The time to restore, in Unix milliseconds, or `u64::MAX` for the latest.
+    #[prost(uint64, tag = "2")]
+    pub restore_to_ms: u64,
 }
 
 /// The node that an operator has chosen to lead a partition. The balancer leaves the leadership there.

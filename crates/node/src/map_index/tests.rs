@@ -79,7 +79,7 @@ impl Follower {
         };
         match MapUpdate::read(&view, self.index.map.cluster.as_ref()).expect("readable") {
             MapUpdate::None(_) => {}
-            MapUpdate::Created(cluster, created) => self.index.add_created(cluster, created),
+            MapUpdate::Created(cluster, created) => self.index.add_created(*cluster, created),
             MapUpdate::Replaced(index) => self.index = index,
         }
         let stored = meta::read(&self.replica.view).expect("readable");
@@ -124,7 +124,7 @@ fn overlapping_refreshes_add_a_key_space_once() {
     else {
         panic!("only key spaces were created");
     };
-    follower.index.add_created(cluster, created);
+    follower.index.add_created(*cluster, created);
     assert_eq!(follower.refresh(), 1);
 }
 

@@ -11,7 +11,7 @@ use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::secret::SecretRef;
 use service_machine::spec::Launch;
 use service_machine::workload::{Election, hook};
-use service_machine::{Group, GroupId, InstanceState, ServiceRecords, Spec};
+use service_machine::{Group, GroupId, Instance, InstanceState, ServiceRecords, Spec};
 use types::workload_tls::{CA_SECRET, IDENTITY_SECRET};
 
 use super::hosts::{Hosts, wire_action};
@@ -142,10 +142,19 @@ pub(super) fn for_host(
     let assigned: Vec<Assignment> = on_host
         .filter_map(|instance| assignment(records, instance))
         .collect();
-    let orders: Vec<v1::Order> = assigned
+    let mut orders: Vec<v1::Order> = assigned
         .iter()
         .map(|assignment| order(&space.name, records, assignment, is_kubernetes))
         .collect();
+    if hello.is_none_or(|hello| !hello.backs_up_volumes) {
+        // Its agent would start the instance with an empty volume.
+        orders.retain(|order| {
+            order
+                .volume_task
+                .as_ref()
+                .is_none_or(|task| task.hook != hook::LOAD)
+        });
+    }
     let groups = || orders.iter().filter_map(|order| order.group.as_ref());
     let discovered: BTreeSet<&String> = groups().flat_map(|group| &group.discover).collect();
     let all = discovered
@@ -252,6 +261,7 @@ fn order(
     }
     v1::Order {
         run: instance.run,
+        volume_task: volume_task(space_name, records, instance),
         instance: instance.id,
         incarnation: instance.incarnation,
         ordinal: instance.ordinal,
@@ -295,6 +305,24 @@ fn order(
             String::new()
         },
     }
+}
+
+/// See `Order.volume_task`.
+fn volume_task(space_name: &str, records: &ServiceRecords, instance: &Instance) -> Option<v1::HookTask> {
+    let (id, name, backup) = match records.volume_to_load(instance) {
+        Some(restore) => (restore.first_instance, hook::LOAD, restore.backup.clone()),
+        None if instance.component.is_empty() && instance.holds_ordinal() && instance.has_pinned_data() => {
+            let backup = records.open_backup()?;
+            (backup.id, hook::DUMP, format!("{space_name}/{}", backup.target))
+        }
+        None => return None,
+    };
+    Some(v1::HookTask {
+        id,
+        hook: name.to_owned(),
+        backup,
+        ..v1::HookTask::default()
+    })
 }
 
 /// The secrets of a launch, and with TLS the files of its certificate, which an agent treats like secrets that are reloaded.
@@ -359,6 +387,7 @@ fn group_assignment(
         version: assignment.version.number,
         check_primary: group.replication.checks_primary,
         archives: spec.archive.is_some(),
+        archive_generation: records.archive_generation(),
         data_version: group.data_version,
         target_data_version: spec.data_version,
         tail_is_unacknowledged: group
@@ -389,8 +418,11 @@ fn hook_task(
     ordinal: u32,
     task: &Task,
 ) -> v1::HookTask {
+    let source = (task.hook == hook::LOAD)
+        .then(|| records.backup_to_load(&group.id.component))
+        .flatten();
     let backup = match task.hook.as_str() {
-        hook::LOAD => records.spec().map(|spec| spec.restore_from.clone()),
+        hook::LOAD => source.map(|(backup, _)| backup.to_owned()),
         _ => {
             let mut operations = records.operations.iter();
             let backup = operations
@@ -407,10 +439,7 @@ fn hook_task(
         candidate: records
             .part(task.version, &group.id.component)
             .map(|spec| candidate(spec, ordinal)),
-        restore_to_wall_ms: records
-            .spec()
-            .filter(|_| task.hook == hook::LOAD)
-            .map_or(0, |spec| spec.restore_to_wall_ms),
+        restore_to_wall_ms: source.map_or(0, |(_, to_wall_ms)| to_wall_ms),
     }
 }
 

@@ -1,5 +1,5 @@
 //! Completes a backup whose parts have all been uploaded. The repository belongs to another feature, which
-//! registers a hook that writes the manifest.
+//! registers a [`BackupCatalog`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use machine::command::Body;
 use node::{Core, KeySpace, command};
 use proto::v1;
+use service_machine::backup::{SCHEDULED, STREAMS_BACKUPS};
 use service_machine::command::Advance;
 use service_machine::workload::hook;
 use service_machine::{Change, OperationState, ServiceRecords, Spec};
@@ -34,10 +35,46 @@ pub struct FinishedBackup {
     pub parts: Vec<(String, u32)>,
     /// When the backup started, in milliseconds since the Unix epoch.
     pub started_wall_ms: u64,
+    /// The generation of the service's archive.
+    pub generation: u64,
+    /// Whether no user has requested it.
+    pub is_scheduled: bool,
 }
 
-/// Writes a backup's manifest. It may be called more than once for the same backup.
-pub type BackupHook = Arc<dyn Fn(FinishedBackup) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// What the orchestrator needs from the repository.
+#[tonic::async_trait]
+pub trait BackupCatalog: Send + Sync {
+    /// Whether this controller can store backups, if only on its own disk.
+    fn has_repository(&self) -> bool;
+
+    /// Whether every service is backed up unless it opts out.
+    fn backs_up_by_default(&self) -> bool;
+
+    /// Writes a backup's manifest. It may be called more than once for the same backup.
+    async fn finish(&self, backup: FinishedBackup) -> Result<(), String>;
+
+    /// Returns a service's own backup that comes closest to a time, with its specification, and the time to replay it to.
+    async fn closest(
+        &self,
+        namespace: &str,
+        name: &str,
+        wall_ms: u64,
+    ) -> Result<Option<(v1::Backup, u64)>, String>;
+
+    /// Returns the backup of this name.
+    async fn get(&self, backup: &str) -> Result<v1::Backup, String>;
+}
+
+impl ReconcilerState {
+    /// Whether services without a schedule of their own get the default one now.
+    pub fn backs_up_by_default(&self, core: &Core) -> bool {
+        let is_configured = self
+            .catalog
+            .get()
+            .is_some_and(|catalog| catalog.backs_up_by_default());
+        is_configured && core.map().version() >= STREAMS_BACKUPS
+    }
+}
 
 /// The desired settings with the stable template. Validation may yet reject another template, and a restore would then fail.
 /// Each component that can upgrade its data records the version that this backup has.
@@ -68,23 +105,41 @@ pub(super) fn finish(
 ) -> Option<BoxFuture<'static, ()>> {
     let operation = records.operations.iter().find(|operation| operation.id == id)?;
     let (namespace, name) = service_name(space);
-    let parts = records.groups.values().filter(|group| group.backup == id);
-    let written = state.backup_hook.get()?(FinishedBackup {
+    let parts = if records.spec()?.components.is_empty() {
+        let volumes = records.volumes_to_back_up();
+        volumes
+            .map(|instance| (String::new(), instance.ordinal))
+            .collect()
+    } else {
+        let groups = records.groups.values().filter(|group| group.backup == id);
+        groups
+            .map(|group| (group.id.component.clone(), group.id.shard))
+            .collect()
+    };
+    let catalog = state.catalog.get()?.clone();
+    let finished = FinishedBackup {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         id: operation.target.clone(),
         spec: transcode(&proven_spec(records)?),
-        parts: parts
-            .map(|group| (group.id.component.clone(), group.id.shard))
-            .collect(),
+        parts,
         started_wall_ms: operation.started_wall_ms,
-    });
+        generation: records.archive_generation(),
+        is_scheduled: operation.data == SCHEDULED,
+    };
     let done = Change::Advance(Advance {
         epoch: records.service.owner.as_ref()?.epoch,
         operation: id,
         step: operation.step,
         state: OperationState::Done.into(),
-        text: "all shards uploaded".to_owned(),
+        text: format!(
+            "all {} uploaded",
+            if records.groups.is_empty() {
+                "volumes"
+            } else {
+                "shards"
+            }
+        ),
         ..Advance::default()
     });
     let core = core.clone();
@@ -92,7 +147,7 @@ pub(super) fn finish(
     let space = space.clone();
     Some(Box::pin(async move {
         let ended = async {
-            written.await?;
+            catalog.finish(finished).await?;
             let proposed = core
                 .propose(space.partition, command(&space, Body::from(done)))
                 .await;

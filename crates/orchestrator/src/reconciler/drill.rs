@@ -12,7 +12,6 @@ use machine::command::Body;
 use machine::outcome::{Empty, RefusalKind};
 use machine::record::meta::service_space;
 use node::{Core, KeySpace, ServerError, command};
-use proto::v1;
 use service_machine::command::{Advance, Apply, SetDesired};
 use service_machine::drill::{DRILL_OPERATION, Drill};
 use service_machine::workload::{END_OF_ARCHIVE, hook};
@@ -27,10 +26,6 @@ use crate::service_name;
 
 /// Failures of one hook or instance after which the drill has failed.
 const ATTEMPTS: u32 = 3;
-
-/// Returns a service's latest backup with its specification, or `None` if it has none. It takes the namespace and the name.
-pub type LatestBackup =
-    Arc<dyn Fn(String, String) -> BoxFuture<'static, Result<Option<v1::Backup>, String>> + Send + Sync>;
 
 /// What a drill has come to, and the text of its operation.
 type Outcome = (OperationState, String);
@@ -149,10 +144,10 @@ impl Driller {
 
     async fn create(&self, drill: Drill) -> Result<Outcome, ServerError> {
         let (namespace, service) = service_name(&self.space);
-        let Some(latest) = self.state.latest_backup.get() else {
+        let Some(catalog) = self.state.catalog.get() else {
             return Ok((OperationState::Running, "the controller is starting".to_owned()));
         };
-        let backup = match latest(namespace.to_owned(), service.to_owned()).await {
+        let (backup, to_wall_ms) = match catalog.closest(namespace, service, END_OF_ARCHIVE).await {
             Ok(Some(backup)) => backup,
             Ok(None) => return Ok(failed("the service has no backup".to_owned())),
             Err(error) => return Ok(failed(format!("cannot read the latest backup: {error}"))),
@@ -160,9 +155,7 @@ impl Driller {
         let name = drill.temporary_name();
         let mut spec = transcode::<_, Spec>(&backup.spec.unwrap_or_default()).for_drill(drill);
         spec.restore_from.clone_from(&backup.name);
-        if backup.parts.iter().any(|part| !part.archive_from.is_empty()) {
-            spec.restore_to_wall_ms = END_OF_ARCHIVE;
-        }
+        spec.restore_to_wall_ms = to_wall_ms;
         if let Some(missing) = self.pin_secrets(&mut spec)? {
             return Ok(failed(format!(
                 "backup {} needs the secret {missing}",

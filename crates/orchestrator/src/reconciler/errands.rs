@@ -9,7 +9,7 @@ use node::{Core, KeySpace, ServerError};
 use service_machine::ServiceRecords;
 use tokio::task::JoinHandle;
 
-use super::{ReconcilerState, drill, prerequisite, routes};
+use super::{ReconcilerState, drill, lost_data, prerequisite, routes};
 
 /// Minimum time between two attempts of one kind.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -18,6 +18,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Errands {
     drill: Errand,
+    lost_data: Errand,
     prerequisite: Errand,
     routes: Errand,
 }
@@ -45,7 +46,10 @@ impl Errands {
         let is_claiming = self.routes.advance(space, "claim host names and addresses", || {
             routes::next_step(core, space, records)
         });
-        is_drilling || is_waiting || is_claiming
+        let is_restoring = self.lost_data.advance(space, "restore lost data", || {
+            lost_data::next_step(core, state, space, records)
+        });
+        is_drilling || is_restoring || is_waiting || is_claiming
     }
 }
 

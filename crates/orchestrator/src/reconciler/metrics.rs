@@ -14,7 +14,6 @@ use proto::v1;
 use service_machine::guard::{GuardEvent, GuardEventKind};
 use service_machine::{Desired, Health, ReasonKind, Reconcile, ServiceRecords};
 
-use super::hosts::Hosts;
 use super::residents::Residents;
 use crate::capacity::group_by_needs;
 
@@ -72,7 +71,8 @@ impl ServiceMetrics {
     }
 
     /// Writes the gauges of the services that this node still leads.
-    pub fn collect(&self, core: &Core, hosts: &Hosts, page: &mut MetricsPage) {
+    pub fn collect(&self, core: &Core, state: &super::ReconcilerState, page: &mut MetricsPage) {
+        let hosts = &state.hosts;
         let mut summaries = self.summaries.lock();
         summaries.retain(|id, _| {
             core.key_space_by_id(*id)
@@ -129,7 +129,7 @@ impl ServiceMetrics {
         let stateful: Vec<u32> = stateful.map(|(id, _)| *id).collect();
         // Reading the groups must not hold up the reconcilers.
         drop(summaries);
-        databases::write(core, hosts, &stateful, page);
+        databases::write(core, state, &stateful, page);
         entities::write(core, &applications, page);
     }
 

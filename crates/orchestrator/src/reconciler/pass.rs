@@ -24,15 +24,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use machine::command::Body;
-use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
+use machine::outcome::{CommandResult, Refusal, RefusalKind};
 use machine::record::Space;
 use machine::record::meta::{Change as MetaChange, DeleteNamespace};
 use machine::record::ownership::{self, Tenure};
 use machine::{Command, ViewError};
 use node::{Core, KeySpace, ServerError, meta_command};
 use planner::components::ComponentInput;
-use planner::services::{ServiceInput, ServiceLimits, is_managed, plan_service};
-use service_machine::command::{Change, Claim, Expire};
+use planner::services::{ServiceInput, ServiceLimits, ServicePlan, is_managed, plan_service};
+use service_machine::backup::STREAMS_BACKUPS;
+use service_machine::command::{Change, Claim, Expire, StartBackup};
 use service_machine::guard::{Initiator, class};
 use service_machine::{Phase, ServiceCommand, ServiceRecords, Step, Version};
 use tokio::task::JoinHandle;
@@ -316,7 +317,7 @@ impl ReconcilePass<'_> {
     }
 
     /// Sends the assignments and proposes one step of a service without components.
-    async fn step(&self, cache: &ServiceCache) -> Result<Duration, ReconcileError> {
+    async fn step(&self, cache: &mut ServiceCache) -> Result<Duration, ReconcileError> {
         let records = &cache.records;
         let hosts = &self.state.hosts;
         let service = self.space.id.0;
@@ -333,7 +334,7 @@ impl ReconcilePass<'_> {
             now_ms,
             wall_ms: self.core.env().clock.wall_ms(),
         };
-        let mut plan = plan_service(input, &ServiceLimits::default());
+        let mut plan = plan_service(input, &self.limits());
         if injected_bug::is_enabled(InjectedBug::OrdersBeforeStep)
             && let Some(step) = &plan.step
         {
@@ -345,7 +346,36 @@ impl ReconcilePass<'_> {
             self.write(change).await?;
             return Ok(RESYNC_INTERVAL);
         }
-        Ok(self.next_pass(cache, plan.wake_ms, now_ms))
+        self.advance_backup(cache, &plan, true).await?;
+        Ok(self.next_pass(cache, &plan, now_ms))
+    }
+
+    fn limits(&self) -> ServiceLimits {
+        ServiceLimits {
+            backs_up_by_default: self.state.backs_up_by_default(self.core),
+            ..ServiceLimits::default()
+        }
+    }
+
+    /// Completes a backup that has all its parts. If the pass `is_idle`, starts one that is due.
+    async fn advance_backup(
+        &self,
+        cache: &mut ServiceCache,
+        plan: &ServicePlan,
+        is_idle: bool,
+    ) -> Result<(), ReconcileError> {
+        if let Some(id) = plan.finished_backup
+            && cache.manifest.as_ref().is_none_or(JoinHandle::is_finished)
+        {
+            cache.manifest =
+                backup::finish(self.core, self.state, self.space, &cache.records, id).map(tokio::spawn);
+        }
+        if plan.starts_backup && is_idle {
+            let is_scheduled = self.core.map().version() >= STREAMS_BACKUPS;
+            self.write(Change::StartBackup(StartBackup { is_scheduled }))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Like [`ReconcilePass::step`], for a service with components, which can be too large for the runtime's thread.
@@ -359,6 +389,7 @@ impl ReconcilePass<'_> {
         let hosts = state
             .hosts
             .observe_service(self.core, &space, cache.records.spec());
+        let limits = self.limits();
         let planning = self.core.env().blocking.run(move || {
             let targets = cache.take_targets(&state.hosts, &space, changes.arrived);
             let records = &cache.records;
@@ -370,19 +401,13 @@ impl ReconcilePass<'_> {
                 now_ms,
                 wall_ms,
             };
-            (cache.planner.plan(input, &ServiceLimits::default()), cache)
+            (cache.planner.plan(input, &limits), cache)
         });
         let (mut plan, cache) = planning
             .await
             .map_err(|error| ReconcileError::Task(error.to_string()))?;
         *slot = cache;
-        if let Some(id) = plan
-            .finished_backup
-            .filter(|_| slot.manifest.as_ref().is_none_or(JoinHandle::is_finished))
-        {
-            slot.manifest =
-                backup::finish(self.core, self.state, self.space, &slot.records, id).map(tokio::spawn);
-        }
+        self.advance_backup(slot, &plan, plan.step.is_none()).await?;
         if let Some(step) = plan.take_reconcile() {
             self.write(Change::Reconcile(Box::new(step.clone()))).await?;
             self.state.metrics.record(&slot.records, &step);
@@ -390,23 +415,23 @@ impl ReconcilePass<'_> {
                 .failovers
                 .record(self.core, self.space, &slot.records, &step);
             slot.committed = Some(step);
-        } else if plan.starts_backup {
-            self.write(Change::StartBackup(Empty {})).await?;
         }
-        let delay = self.next_pass(slot, plan.wake_ms, now_ms);
-        let is_polling = plan.finished_backup.is_some();
-        Ok(if is_polling { delay.min(RETRY_DELAY) } else { delay })
+        Ok(self.next_pass(slot, &plan, now_ms))
     }
 
     /// The delay until the planner's wake-up time, or until a disconnected host becomes unreachable.
-    fn next_pass(&self, cache: &ServiceCache, wake_ms: Option<u64>, now_ms: u64) -> Duration {
+    fn next_pass(&self, cache: &ServiceCache, plan: &ServicePlan, now_ms: u64) -> Duration {
         let mut reconnecting = self.state.hosts.reconnecting().into_iter();
-        let max_delay = if reconnecting.any(|host| cache.residents.uses(&cache.records, host)) {
+        let max_delay = if plan.finished_backup.is_some() {
+            RETRY_DELAY
+        } else if reconnecting.any(|host| cache.residents.uses(&cache.records, host)) {
             RECONNECT_GRACE
         } else {
             RESYNC_INTERVAL
         };
-        let planned = wake_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)));
+        let planned = plan
+            .wake_ms
+            .map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)));
         planned.map_or(max_delay, |planned| planned.min(max_delay))
     }
 

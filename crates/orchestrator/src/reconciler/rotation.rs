@@ -121,7 +121,10 @@ pub(super) struct Accepted(BTreeMap<String, u64>);
 impl Accepted {
     /// Returns `None` if a service is unavailable, since it may be a database.
     pub(super) async fn read(core: &Core, namespace: &str) -> Option<Accepted> {
-        let listing = tokio::time::timeout(LIST_TIMEOUT, view::list(core, namespace, Completeness::Complete));
+        let listing = tokio::time::timeout(
+            LIST_TIMEOUT,
+            view::list(core, None, namespace, Completeness::Complete),
+        );
         let mut accepted = Accepted::default();
         for view in listing.await.ok()?.ok()?.services {
             if let Some((service, spec)) = view.service.zip(view.spec) {

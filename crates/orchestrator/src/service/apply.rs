@@ -46,6 +46,7 @@ pub(super) async fn apply(
             .resolve_images(namespace, &mut spec, desired.as_ref())
             .await,
     );
+    warnings.extend(service.decide_backups(&mut spec, &written, desired.as_ref())?);
     spec.protect_members(&written, desired.as_ref());
     if service.force && !request.dry_run {
         service.release_addresses(&name, &spec).await?;

@@ -1,8 +1,6 @@
-//! The `Groups` and `Rollouts` gRPC services, and the start of backups and drills.
+//! The `Groups` and `Rollouts` gRPC services.
 
-use futures::future::BoxFuture;
 use machine::outcome::Empty;
-use node::ServerError;
 use node::rpc::{RpcResult, RpcStream, into_rpc_result};
 use proto::v1;
 use proto::v1::groups_server::Groups;
@@ -12,9 +10,8 @@ use service_machine::group::SwitchoverRequest;
 use service_machine::{Change, GroupId};
 use tonic::{Request, Response};
 
-use super::{Service, allocated, endpoints, missing, operation, view};
+use super::{Service, endpoints, missing, view};
 use crate::reconciler::topology;
-use crate::{BackupHook, LatestBackup};
 
 #[tonic::async_trait]
 impl Rollouts for Service {
@@ -93,49 +90,5 @@ fn group_id(request: &v1::GroupRequest) -> GroupId {
     GroupId {
         component: request.component.clone(),
         shard: request.shard,
-    }
-}
-
-impl Service {
-    /// Starts a backup of a service, or returns the one in progress.
-    pub fn start_backup(
-        &self,
-        namespace: String,
-        name: String,
-    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        self.start_operation(namespace, name, Change::StartBackup(Empty {}))
-    }
-
-    /// Starts a restore drill of a service, or returns the one in progress.
-    pub fn start_drill(
-        &self,
-        namespace: String,
-        name: String,
-    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        self.start_operation(namespace, name, Change::StartDrill(Empty {}))
-    }
-
-    fn start_operation(
-        &self,
-        namespace: String,
-        name: String,
-        change: Change,
-    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        let service = self.clone();
-        Box::pin(async move {
-            let space = service.space(&namespace, &name).await?;
-            let started = service.write(&space, change).await?;
-            operation::get(&service, &namespace, &name, allocated(&started)).await
-        })
-    }
-
-    /// Registers the hook that writes the manifests of backups. Only the first call has an effect.
-    pub fn on_backup_finished(&self, hook: BackupHook) {
-        self.services.backup_hook.get_or_init(|| hook);
-    }
-
-    /// Registers the hook that finds the backup for a drill. Only the first call has an effect.
-    pub fn find_backups_with(&self, hook: LatestBackup) {
-        self.services.latest_backup.get_or_init(|| hook);
     }
 }

@@ -295,21 +295,28 @@ fn reword_event(mut event: v1::Event) -> v1::Event {
     event
 }
 
-/// See `Services.List`.
+/// See `Services.List`. The views have their coverage only if `api` is given.
 pub(crate) async fn list(
     core: &Core,
+    api: Option<&super::Service>,
     namespace: &str,
     completeness: Completeness,
 ) -> Result<v1::ListServicesResponse, ServerError> {
     let spaces = service_spaces(core, namespace).await?;
     let read = |space: KeySpace| async move {
-        let found = read_desired(core, &space).await?;
-        Ok(Vec::from_iter(found.map(|(service, spec)| v1::ServiceView {
+        let Some((service, spec)) = read_desired(core, &space).await? else {
+            return Ok(Vec::new());
+        };
+        let mut view = v1::ServiceView {
             remedy: remedy(&space, &service),
             service: Some(service),
             spec: Some(spec),
             ..empty_view(core, &space)
-        })))
+        };
+        if let Some(api) = api {
+            view.coverage = api.coverage(&space, &view).await?;
+        }
+        Ok(vec![view])
     };
     let listing = listing::list(core, spaces, completeness, read).await?;
     Ok(v1::ListServicesResponse {

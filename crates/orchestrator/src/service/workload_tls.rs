@@ -41,8 +41,8 @@ fn decide(spec: &mut Spec, desired: Option<&Spec>, issuance: &Issuance) -> Resul
             ("" | OFF, _) => tls.clear(),
             (UNSUPPORTED, _) if has_tls || *issuance == Issuance::Available => {
                 return Err(format!(
-                    "components.{name}.tls: its programs cannot encrypt, so passwords and data would cross the network in \
-                     plaintext; use another recipe, or set `tls = \"off\"`"
+                    "components.{name}.tls: its members cannot encrypt and verify their connections to each other; use \
+                     another recipe or the cluster's certificates, or accept that with `tls = \"off\"`"
                 ));
             }
             _ if has_tls => {}

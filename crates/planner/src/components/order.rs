@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
+use service_machine::group::{Replication, RolePhase, Stage};
 use service_machine::workload::{Election, hook};
 use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
 
@@ -50,18 +50,6 @@ fn is_wanted(spec: &Spec, group: &Group) -> bool {
         .is_some_and(|component| group.id.shard < component.shards)
 }
 
-/// The backup in progress.
-pub(super) fn open_backup(all: &ServiceRecords) -> Option<&Operation> {
-    let mut operations = all.operations.iter();
-    operations.find(|operation| operation.is_open(BACKUP_OPERATION))
-}
-
-/// The backup that began last.
-pub(super) fn last_backup(all: &ServiceRecords) -> Option<&Operation> {
-    let mut operations = all.operations.iter();
-    operations.rfind(|operation| operation.kind == BACKUP_OPERATION)
-}
-
 /// Returns initial records for some of the groups that the spec has and the service lacks.
 pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
     let Snapshot { all, spec, .. } = snapshot;
@@ -80,7 +68,9 @@ pub(super) fn missing_groups(snapshot: Snapshot<'_>) -> Vec<Group> {
             .next()
             .map_or(component.shards, |first| first.initial_shards);
         // A shard that is removed and added again is no longer one of the initial ones.
-        let is_new = existing.clone().next().is_none()
+        let is_new = existing
+            .clone()
+            .all(|group| group.stage() == Stage::Bootstrapping)
             || all.part(all.service.status.last_good, &component.name).is_none();
         let mut existing = existing.map(|group| group.id.shard).peekable();
         let shards = (0..component.shards).filter(|shard| existing.next_if_eq(shard).is_none());
@@ -99,6 +89,10 @@ pub(super) fn new_group(all: &ServiceRecords, id: GroupId, initial_shards: u32) 
         restarts: all.service.restarts,
         initial_shards,
         restore_epoch: all.service.restore_epoch,
+        replication: Replication {
+            term: all.service.restore.as_ref().map_or(0, |restore| restore.term),
+            ..Replication::default()
+        },
         ..Group::default()
     }
 }
@@ -214,7 +208,7 @@ impl<'a> Coordinator<'a> {
             .into_iter()
             .find(|name| !is_available(name));
         let part = spec.part(name);
-        let backup = open_backup(all).filter(|backup| {
+        let backup = all.open_backup().filter(|backup| {
             backup.state() == OperationState::Running
                 && census.has_all_shards(spec)
                 && part.is_some_and(|part| part.hooks.contains_key(hook::DUMP))
@@ -236,7 +230,7 @@ impl<'a> Coordinator<'a> {
                 may_stop: later.all(|other| is_stopped(&other.name)),
                 may_finish_removal: own.abandoned_and_running == 0,
                 backup: backup.map(|backup| backup.id),
-                last_backup: last_backup(all).filter(|_| own.upgrading > 0).cloned(),
+                last_backup: all.last_backup().filter(|_| own.upgrading > 0).cloned(),
                 holds: changes.common_holds(name),
             },
         }
@@ -288,7 +282,7 @@ impl<'a> Coordinator<'a> {
             erases: self.rules.desired == Desired::Deleted,
             may_finish_removal: self.rules.may_finish_removal,
             may_reshard: self.resharding == Some(group.id.shard),
-            restores: !self.spec.restore_from.is_empty(),
+            restores: self.all.backup_to_load(&group.id.component).is_some(),
             backup: None,
             last_backup: group
                 .upgrade

@@ -1,19 +1,14 @@
 //! Derives what a service with components has as a whole from its groups' committed records: its health, its phase and its
 //! backups.
 
-use service_machine::group::BACKUP_OPERATION;
 use service_machine::workload::hook;
-use service_machine::{
-    Desired, Health, Operation, OperationState, Phase, ServiceRecords, Spec, Status, Step,
-};
+use service_machine::{Desired, Health, Operation, OperationState, Phase, Status, Step};
 
 use super::order;
+use crate::backups;
 use crate::driver::Snapshot;
 use crate::reason::Reason;
 use crate::services::ServicePlan;
-
-/// Delay before a failed base backup of an archive is repeated.
-const BACKUP_RETRY_MS: u64 = 10 * 60 * 1000;
 
 /// The stored status with the current size and health.
 pub(super) fn health(snapshot: Snapshot<'_>) -> Status {
@@ -93,66 +88,26 @@ fn update_phase(snapshot: Snapshot<'_>, status: &mut Status, is_idle: bool) {
     status.set_phase(next.unwrap_or(current));
 }
 
-/// When the next scheduled backup is due. An archive cannot be restored without a base backup, so its first one is due as
-/// soon as all instances archive, and one that has failed is repeated early.
-fn next_backup_ms(all: &ServiceRecords, spec: &Spec, every_ms: u64) -> u64 {
-    let backups = all
-        .operations
-        .iter()
-        .filter(|operation| operation.kind == BACKUP_OPERATION);
-    let last = backups.max_by_key(|operation| operation.started_wall_ms);
-    let last_ms = last.map_or(all.service.created_wall_ms, |last| last.started_wall_ms);
-    let status = &all.service.status;
-    if spec.archive_retention_ms().is_none()
-        || status.last_good != all.service.version
-        || status.rollout.is_some()
-    {
-        return last_ms.saturating_add(every_ms);
-    }
-    let archiving = all
-        .versions
-        .iter()
-        .rev()
-        .take_while(|version| version.spec.archive_retention_ms().is_some());
-    let since_ms = archiving.last().map_or(0, |version| version.created_wall_ms);
-    match last.filter(|last| last.started_wall_ms >= since_ms) {
-        None => 0,
-        Some(last) if last.state() == OperationState::Failed => {
-            last_ms.saturating_add(every_ms.min(BACKUP_RETRY_MS))
-        }
-        Some(_) => last_ms.saturating_add(every_ms),
-    }
-}
-
 /// Whether an upgrade is waiting for a backup to begin.
 fn is_backup_awaited(snapshot: Snapshot<'_>) -> bool {
     let Snapshot {
         all, spec, census, ..
     } = snapshot;
-    let last = order::last_backup(all).map_or(0, |backup| backup.id);
+    let last = all.last_backup().map_or(0, |backup| backup.id);
     let mut upgrades = all.groups.values().filter_map(|group| group.upgrade.as_ref());
-    spec.backup.is_some()
+    spec.backs_up_upgrades()
         && census.total().groups.upgrading > 0
         && upgrades.any(|upgrade| upgrade.wants_backup(last))
 }
 
 /// Starts a scheduled backup, and returns the new state of the one in progress.
 fn advance_backup(snapshot: Snapshot<'_>, plan: &mut ServicePlan) -> Option<Operation> {
-    let Snapshot {
-        all,
-        spec,
-        now_ms,
-        wall_ms,
-        ..
-    } = snapshot;
+    let Snapshot { all, spec, .. } = snapshot;
     let is_stable = snapshot.desired() == Desired::Running && snapshot.census.has_all_shards(spec);
-    let Some(backup) = order::open_backup(all) else {
-        let every_ms = spec.backup.as_ref().map_or(0, |policy| policy.every_ms);
-        match next_backup_ms(all, spec, every_ms).saturating_sub(wall_ms) {
-            _ if is_stable && is_backup_awaited(snapshot) => plan.starts_backup = true,
-            _ if every_ms == 0 || !is_stable => {}
-            0 => plan.starts_backup = true,
-            left_ms => plan.wake(now_ms.saturating_add(left_ms)),
+    let Some(backup) = all.open_backup() else {
+        if is_stable {
+            plan.starts_backup = is_backup_awaited(snapshot);
+            backups::schedule(snapshot, plan);
         }
         return None;
     };

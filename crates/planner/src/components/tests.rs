@@ -47,6 +47,7 @@ fn component(name: &str, instances: u32, hooks: &[&str]) -> Component {
             Hook {
                 command,
                 timeout_ms: 5000,
+                stream: false,
             },
         );
     }

@@ -327,6 +327,7 @@ fn check_timeout(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instan
             if context.is_reachable(instance.host)
                 && !instance.has_pinned_data()
                 && !instance.is_backing_off()
+                && context.input.records.volume_to_load(instance).is_none()
                 && draft.has_elapsed(
                     since_ms,
                     context.limits.launch_timeout_ms.saturating_add(setup_ms),

@@ -18,6 +18,8 @@ pub struct ServiceLimits {
     pub stopping_on_host: usize,
     /// Time that a host has to launch an instance, in milliseconds. It must allow for large downloads.
     pub launch_timeout_ms: u64,
+    /// Whether a service without a schedule of its own gets the default one.
+    pub backs_up_by_default: bool,
 }
 
 impl Default for ServiceLimits {
@@ -28,6 +30,7 @@ impl Default for ServiceLimits {
             stopping: 64,
             stopping_on_host: 16,
             launch_timeout_ms: 10 * 60 * 1000,
+            backs_up_by_default: false,
         }
     }
 }

@@ -126,7 +126,7 @@ pub(super) fn advance(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mu
         .directive
         .and_then(|directive| directive.last_backup.as_ref());
     let last_id = last_backup.map_or(0, |backup| backup.id);
-    let has_backups = context.root.backup.is_some() && context.spec.hooks.contains_key(hook::DUMP);
+    let has_backups = context.root.backs_up_upgrades() && context.spec.hooks.contains_key(hook::DUMP);
     let is_backing_up = last_backup.is_some_and(|backup| !backup.state().is_terminal());
     let Some(mut upgrade) = draft.group.upgrade.clone() else {
         let service = &context.input.records.service;

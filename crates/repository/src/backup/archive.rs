@@ -8,6 +8,7 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use types::{ClusterId, limits};
 
@@ -29,6 +30,8 @@ pub struct Archive {
     pub space: u32,
     /// Its group.
     pub part: PartId,
+    /// Tells the archives of a service apart that has been restored in place. 0 for its first, and higher for each later one.
+    pub generation: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -47,9 +50,26 @@ impl Archive {
         Ok(())
     }
 
+    fn directory(&self) -> String {
+        match self.generation {
+            0 => self.part.to_string(),
+            generation => format!("{}_{generation}", self.part),
+        }
+    }
+
     fn path(&self, cluster: ClusterId, name: &str) -> Path {
-        self.source
-            .path(cluster, &format!("archive/{}/{}/{name}", self.space, self.part))
+        self.source.path(
+            cluster,
+            &format!("archive/{}/{}/{name}", self.space, self.directory()),
+        )
+    }
+
+    /// An object that is written again after each file, so that the archive's end is known without a listing.
+    fn end(&self, cluster: ClusterId) -> Path {
+        self.source.path(
+            cluster,
+            &format!("archive/{}/ends/{}", self.space, self.directory()),
+        )
     }
 }
 
@@ -69,6 +89,35 @@ impl Repository {
     pub async fn archive_file(&self, archive: &Archive, name: &str, content: Bytes) -> Result<(), Error> {
         self.create_archived(archive.path(self.cluster(), name), content)
             .await
+    }
+
+    /// Records that the archive reaches until now. Once it is called, it must follow every file.
+    pub async fn mark_archive_end(&self, archive: &Archive) -> Result<(), Error> {
+        self.put(
+            "archive",
+            &archive.end(self.cluster()),
+            Bytes::from_static(b"holdfast"),
+        )
+        .await
+    }
+
+    /// When the archive's newest file was stored, in Unix milliseconds. 0 if it has none from the name `from` on.
+    pub async fn archive_end_ms(&self, archive: &Archive, from: &str) -> Result<u64, Error> {
+        let path = archive.end(self.cluster());
+        match self
+            .request_with_retry("find the end of", &path, || self.store.head(&path))
+            .await
+        {
+            Err(error) if error.cause == Cause::Missing => {
+                let files = self.archived_files(archive, from).await?;
+                Ok(files
+                    .into_iter()
+                    .map(|(_, stored_ms)| stored_ms)
+                    .max()
+                    .unwrap_or(0))
+            }
+            found => Ok(ListedObject::from(found?).modified_ms),
+        }
     }
 
     async fn create_archived(&self, path: Path, content: Bytes) -> Result<(), Error> {
@@ -172,6 +221,30 @@ impl Repository {
     pub async fn archive_spaces(&self, source: &BackupSource) -> Result<Vec<u32>, Error> {
         self.list_prefixes(Some(source.path(self.cluster(), "archive")))
             .await
+    }
+
+    /// Deletes the archives of a service's generations before `first`.
+    pub async fn purge_generations(
+        &self,
+        source: &BackupSource,
+        space: u32,
+        first: u64,
+    ) -> Result<(), Error> {
+        let root = format!("archive/{space}");
+        let directories: Vec<String> = self
+            .list_prefixes(Some(source.path(self.cluster(), &root)))
+            .await?;
+        // The names of components have no underscore, and the other directories have no dot.
+        for directory in directories.iter().filter(|directory| directory.contains('.')) {
+            let generation = directory
+                .split_once('_')
+                .map_or(Ok(0), |(_, number)| number.parse());
+            if generation.is_ok_and(|generation: u64| generation < first) {
+                self.remove_tree(source.path(self.cluster(), &format!("{root}/{directory}")))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the archives of all groups of one service.

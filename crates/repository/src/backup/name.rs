@@ -122,7 +122,7 @@ impl FromStr for BackupName {
     }
 }
 
-/// Identifies a part within a backup. Formatted as `COMPONENT.SHARD`.
+/// Identifies a part within a backup. Formatted as `COMPONENT.SHARD` or `volume_ORDINAL`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartId {
     pub(super) component: String,
@@ -130,15 +130,21 @@ pub struct PartId {
 }
 
 impl PartId {
-    /// Validates the name of the component.
+    /// Validates the name of the component. A volume has none, and its ordinal as the shard.
     pub fn new(component: &str, shard: u32) -> Result<PartId, String> {
-        let component = check_name("component", component)?;
+        let component = match component {
+            "" => String::new(),
+            name => check_name("component", name)?,
+        };
         Ok(PartId { component, shard })
     }
 }
 
 impl fmt::Display for PartId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.component, self.shard)
+        match self.component.as_str() {
+            "" => write!(f, "volume_{}", self.shard),
+            component => write!(f, "{component}.{}", self.shard),
+        }
     }
 }

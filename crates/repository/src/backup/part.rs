@@ -46,6 +46,26 @@ pub struct BackupPart {
     /// The lowest name among the archived files that continue it. Empty without an archive.
     #[prost(string, tag = "8")]
     pub archive_from: String,
+    /// Set if the data is an index of the service's shared chunks, which the fields above then describe.
+    #[prost(message, optional, tag = "9")]
+    pub summary: Option<ChunkSummary>,
+}
+
+/// Describes the content of a part that is stored in shared chunks.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ChunkSummary {
+    /// Its size.
+    #[prost(uint64, tag = "1")]
+    pub size_bytes: u64,
+    /// The size of the objects that it has added to the repository.
+    #[prost(uint64, tag = "2")]
+    pub uploaded_bytes: u64,
+    /// Whether its hook wrote to a pipe.
+    #[prost(bool, tag = "3")]
+    pub streamed: bool,
+    /// The key of all its chunks. Empty if they are not encrypted.
+    #[prost(string, tag = "4")]
+    pub key_id: String,
 }
 
 impl BackupPart {
@@ -55,6 +75,12 @@ impl BackupPart {
             component: self.component.clone(),
             shard: self.shard,
         }
+    }
+
+    /// The size of what its hook wrote.
+    pub fn content_bytes(&self) -> u64 {
+        let summary = self.summary.as_ref();
+        summary.map_or(self.size_bytes, |summary| summary.size_bytes)
     }
 
     fn chunk_path(&self, cluster: ClusterId, name: &BackupName, number: u64) -> Path {
@@ -69,6 +95,49 @@ impl BackupPart {
 }
 
 impl Repository {
+    /// Encrypts and stores an object of a part. Returns its stored size.
+    pub(super) async fn upload_backup_object(
+        &self,
+        scheduler: &Scheduler,
+        position: QueuePosition,
+        path: &Path,
+        mut object: Bytes,
+    ) -> Result<u64, Error> {
+        if self.encrypts() {
+            object = scheduler.duty_cycle.run_async(self.encrypt(path, object)).await?;
+        }
+        let stored_bytes = object.len() as u64;
+        let _permit = scheduler.upload.acquire(position).await;
+        let request = self.put("upload", path, object);
+        match self.directory {
+            Some(_) => scheduler.duty_cycle.run_async(request).await?,
+            None => request.await?,
+        }
+        Ok(stored_bytes)
+    }
+
+    /// Reads and decrypts an object of a part. A missing one is corruption.
+    pub(super) async fn download_backup_object(
+        &self,
+        path: &Path,
+        is_encrypted: bool,
+    ) -> Result<Bytes, Error> {
+        let failed = |cause| Error::new("download", path, cause);
+        let object = match self.get("download", path).await {
+            Err(error) if error.cause == Cause::Missing => {
+                return Err(failed(Cause::Corrupt("it is missing".to_owned())));
+            }
+            object => object?,
+        };
+        if !is_encrypted {
+            return Ok(object);
+        }
+        self.requiring_encryption(true)
+            .decrypt(path, object)
+            .await
+            .map_err(failed)
+    }
+
     /// Reads the record of a part, if it has been uploaded.
     pub async fn backup_part(&self, name: &BackupName, part: &PartId) -> Result<Option<BackupPart>, Error> {
         let path = name.data(self.cluster(), &format!("parts/{part}"));
@@ -184,21 +253,15 @@ impl<'a> PartWriter<'a> {
         let path = transfer.chunk_path(transfer.part.chunks);
         transfer.part.chunks += 1;
         transfer.part.size_bytes += chunk.len() as u64;
-        let chunk = if transfer.part.encrypted {
+        let upload =
             transfer
-                .scheduler
-                .duty_cycle
-                .run_async(transfer.repository.encrypt(&path, chunk))
-                .await?
-        } else {
-            chunk
-        };
-        let _permit = transfer.scheduler.upload.acquire(transfer.position).await;
-        let request = transfer.repository.put("upload", &path, chunk);
-        match transfer.repository.directory {
-            Some(_) => transfer.scheduler.duty_cycle.run_async(request).await,
-            None => request.await,
-        }
+                .repository
+                .upload_backup_object(transfer.scheduler, transfer.position, &path, chunk);
+        upload.await.map(drop)
+    }
+
+    pub(super) fn set_summary(&mut self, summary: ChunkSummary) {
+        self.transfer.part.summary = Some(summary);
     }
 
     /// Sets [`BackupPart::archive_from`].
@@ -275,21 +338,11 @@ impl<'a> PartReader<'a> {
         }
         let path = transfer.chunk_path(self.next_chunk);
         let permit = transfer.scheduler.upload.acquire(transfer.position).await;
-        let chunk = match transfer.repository.get("download", &path).await {
-            Err(error) if error.cause == Cause::Missing => return Err(corrupt(format!("{path} is missing"))),
-            chunk => chunk?,
-        };
+        let chunk = transfer
+            .repository
+            .download_backup_object(&path, transfer.part.encrypted)
+            .await?;
         drop(permit);
-        let chunk = if transfer.part.encrypted {
-            transfer
-                .repository
-                .requiring_encryption(true)
-                .decrypt(&path, chunk)
-                .await
-        } else {
-            Ok(chunk)
-        };
-        let chunk = chunk.map_err(|cause| Error::new("download", &path, cause))?;
         transfer.hash(&chunk).await?;
         self.next_chunk += 1;
         Ok(Some(chunk))

@@ -134,6 +134,7 @@ impl Fixture {
             source: self.name.source().clone(),
             space: 7,
             part: self.part.clone(),
+            generation: 0,
         };
         for name in names {
             let stored = self.repository.archive_file(&archive, &name, "data".into());

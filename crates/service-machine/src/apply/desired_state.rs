@@ -67,6 +67,9 @@ impl Edit<'_, '_> {
         }
         let number = match self.check_spec(&request.spec) {
             Ok(()) => {
+                if self.stored.is_none() {
+                    self.load_volumes(&request.spec);
+                }
                 let reason = match request.rotation.as_str() {
                     "" => "applied".to_owned(),
                     rotation => format!("applied for {rotation}"),
@@ -166,6 +169,12 @@ impl Edit<'_, '_> {
         self.note_if_unproven(from)?;
         self.service.version = to;
         self.service.rotation_error.clear();
+        // A component that is removed and added again starts empty.
+        if let Some(restore) = &mut self.service.restore {
+            restore
+                .components
+                .retain(|name| version.spec.component(name).is_some());
+        }
         self.record_event(0, &format!("version {from}"), &format!("version {to}"), reason);
         let traffic = &version.spec.published_traffic();
         if read::traffic(&self.context.overlay, self.space)?.as_ref() != Some(traffic) {

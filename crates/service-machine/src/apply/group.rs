@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use super::{Edit, allocated, require_found};
 use crate::command::Switchover;
-use crate::group::{BACKUP_OPERATION, RolePhase};
+use crate::group::RolePhase;
 use crate::record::SERVICE;
 use crate::workload::{Election, REPLICA, Roles, hook};
 use crate::{
-    Desired, Group, GroupId, GroupStep, Instance, InstanceState, Operation, Phase, Reconcile, Spec,
-    instance_name, read,
+    Desired, Group, GroupId, GroupStep, Instance, InstanceState, Phase, Reconcile, Spec, instance_name, read,
 };
 use machine::apply::{CommandError, refusal};
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
@@ -229,35 +228,6 @@ impl Edit<'_, '_> {
         );
         Err(refusal(RefusalKind::Stale, text).into())
     }
-
-    pub(super) fn start_backup(&mut self) -> Result<CommandResult, CommandError> {
-        let spec = self.desired_spec()?;
-        if !spec.has_hook(hook::DUMP) {
-            return Err(refusal(
-                RefusalKind::Stale,
-                "no component of the service has a `dump` hook",
-            )
-            .into());
-        }
-        if self.service.desired() != Desired::Running {
-            return Err(refusal(RefusalKind::Stale, "cannot back up a service that is not running").into());
-        }
-        let operations = read::operations(&self.context.overlay, self.space)?;
-        if let Some(open) = operations
-            .iter()
-            .find(|existing| existing.is_open(BACKUP_OPERATION))
-        {
-            return Ok(allocated(open.id, 0));
-        }
-        let number = self.service.last.operation + 1;
-        let id = self.new_operation(Operation {
-            kind: BACKUP_OPERATION.to_owned(),
-            token: format!("{BACKUP_OPERATION}-{number}"),
-            target: format!("{}-{number}", utc_timestamp(self.context.state.wall_ms)),
-            ..Operation::default()
-        })?;
-        Ok(allocated(id, 0))
-    }
 }
 
 /// Rejects a change of primary that could lose an acknowledged write, unless an operator has forced it.
@@ -284,51 +254,4 @@ fn check_primary(stored: &Group, next: &Group, roles: &Roles) -> Result<(), Refu
         old.quorum(roles.acks)
     );
     Err(refusal(RefusalKind::IllegalTransition, text))
-}
-
-/// Formats a time as `YYYYMMDDTHHMMSSZ`.
-fn utc_timestamp(wall_ms: u64) -> String {
-    let mut day = wall_ms / 86_400_000;
-    let second = wall_ms / 1000 % 86_400;
-    let mut year = 1970_u64;
-    let mut month = 1;
-    while year < 9999 {
-        let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let days = [
-            31,
-            28 + u64::from(is_leap),
-            31,
-            30,
-            31,
-            30,
-            31,
-            31,
-            30,
-            31,
-            30,
-            31,
-        ][month - 1];
-        if day < days {
-            break;
-        }
-        day -= days;
-        (year, month) = if month == 12 {
-            (year + 1, 1)
-        } else {
-            (year, month + 1)
-        };
-    }
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year}{month:02}{:02}T{hour:02}{minute:02}{second:02}Z", day + 1)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn timestamps_follow_the_calendar() {
-        assert_eq!(super::utc_timestamp(0), "19700101T000000Z");
-        assert_eq!(super::utc_timestamp(1_709_251_199_000), "20240229T235959Z");
-    }
 }

@@ -112,6 +112,7 @@ impl Edit<'_, '_> {
             Change::Instance(request) if request.intent() == InstanceIntent::Gone => action::REMOVE,
             Change::Remove(_) | Change::AttachVolume(_) => action::REMOVE,
             Change::DeleteVolume(_) => action::DELETE,
+            Change::StartRestore(request) if request.last_lost_host == 0 => action::REMOVE,
             Change::Scale(_) => action::SCALE,
             Change::Restart(_) => action::RESTART,
             Change::BeginRebalance(_) => action::REBALANCE,

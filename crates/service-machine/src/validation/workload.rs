@@ -46,7 +46,7 @@ impl Spec {
         errors.require(self.update.max_shards == 0, "update.max_shards", text);
         if let Some(backup) = &self.backup {
             errors.require(
-                self.has_hook(hook::DUMP),
+                self.can_back_up() || backup.off,
                 "backup",
                 "requires a component with a `dump` hook",
             );
@@ -60,7 +60,7 @@ impl Spec {
         }
         if !self.restore_from.is_empty() {
             errors.require(
-                self.has_hook(hook::LOAD),
+                self.has_hook(hook::LOAD) || self.has_plain_volumes(),
                 "restore_from",
                 "requires a component with a `load` hook",
             );
@@ -250,6 +250,12 @@ impl Spec {
                 format!("unknown hook; the hooks are {}", known.join(", ")),
             );
             errors.require(!hook.command.is_empty(), &field, "command must not be empty");
+            let may_stream = [hook::DUMP, hook::LOAD].contains(&name.as_str());
+            errors.require(
+                may_stream || !hook.stream,
+                &field,
+                "only `dump` and `load` can stream",
+            );
         }
         for name in self.files.keys() {
             let is_valid = is_name(name, "._-") && !name.starts_with('.') && name.len() <= 128;

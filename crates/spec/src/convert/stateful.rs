@@ -169,6 +169,7 @@ impl From<Hook> for v1::Hook {
         v1::Hook {
             command: hook.command.unwrap_or_default(),
             timeout_ms: ms(hook.timeout),
+            stream: hook.stream.unwrap_or_default(),
         }
     }
 }
@@ -178,6 +179,7 @@ impl From<v1::Hook> for Hook {
         Hook {
             command: some(hook.command),
             timeout: time(hook.timeout_ms),
+            stream: some(hook.stream),
         }
     }
 }
@@ -221,6 +223,7 @@ impl From<Backup> for v1::BackupPolicy {
             every_ms: ms(backup.every),
             keep: backup.keep.unwrap_or_default(),
             drill_every: backup.drill_every.unwrap_or_default(),
+            off: backup.off,
         }
     }
 }
@@ -231,6 +234,7 @@ impl From<v1::BackupPolicy> for Backup {
             every: time(backup.every_ms),
             keep: some(backup.keep),
             drill_every: some(backup.drill_every),
+            off: backup.off,
         }
     }
 }

@@ -93,6 +93,7 @@ pub struct Hook {
     pub command: Option<Vec<String>>,
     #[serde(deserialize_with = "non_zero")]
     pub timeout: Option<Millis>,
+    pub stream: Option<bool>,
 }
 
 /// A rendered file, written as this table or as only its template.
@@ -117,9 +118,12 @@ pub struct Listener {
     pub port: Option<String>,
 }
 
+/// A backup policy, written as this table or as `false`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields, expecting = "a table")]
+#[serde(default, deny_unknown_fields, remote = "Self")]
 pub struct Backup {
+    #[serde(skip)]
+    pub off: bool,
     #[serde(deserialize_with = "non_zero")]
     pub every: Option<Millis>,
     #[serde(deserialize_with = "non_zero")]
@@ -208,6 +212,41 @@ impl<'de> Deserialize<'de> for Retention {
     }
 }
 
+impl Serialize for Backup {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        if self.off {
+            to.serialize_bool(false)
+        } else {
+            Backup::serialize(self, to)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Backup {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Backup, D::Error> {
+        struct SwitchOrTable;
+        impl<'de> Visitor<'de> for SwitchOrTable {
+            type Value = Backup;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a table, or false")
+            }
+
+            fn visit_bool<E: de::Error>(self, is_on: bool) -> Result<Backup, E> {
+                Ok(Backup {
+                    off: !is_on,
+                    ..Backup::default()
+                })
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Backup, A::Error> {
+                Backup::deserialize(MapAccessDeserializer::new(map))
+            }
+        }
+        from.deserialize_any(SwitchOrTable)
+    }
+}
+
 impl Serialize for Hook {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         Hook::serialize(self, to)
@@ -243,7 +282,7 @@ impl<'de> Deserialize<'de> for Hook {
 fn hook(command: Option<Vec<String>>) -> Hook {
     Hook {
         command,
-        timeout: None,
+        ..Hook::default()
     }
 }
 

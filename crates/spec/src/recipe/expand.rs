@@ -164,10 +164,11 @@ fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(
         .keys()
         .filter_map(|key| Some((key, take(own, key)?)))
         .collect();
-    let has_own_certificate = values.keys().any(|key| parameters[*key].replaces_tls);
-    if has_own_certificate || own.get("tls").and_then(Node::text) == Some(OFF) {
+    let declined = (own.get("tls").and_then(Node::text) == Some(OFF)).then_some(OFF);
+    let implied = values.keys().find_map(|key| parameters[*key].tls.as_deref());
+    if let Some(tls) = declined.or(implied) {
         for (_, component) in &mut components {
-            set(component, &["tls"], text(OFF));
+            set(component, &["tls"], text(tls));
         }
     }
     let mut script = String::new();

@@ -4,6 +4,9 @@
 {{- $values := .Values.controller }}
 {{- $keyring := $values.keyringSecret | default (include "holdfast.generatedKeyring" .) }}
 {{- $zoneLabel := "topology.kubernetes.io/zone" }}
+{{- if and $values.restore (include "holdfast.generatedKeyring" .) }}
+{{- fail "controller.restore needs the lost cluster's keyring in controller.keyringSecret" }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "holdfast.metadata" $part | nindent 2 }}
@@ -51,7 +54,12 @@ spec:
               {{- $others := include "holdfast.controllers" (list . 2381) | splitList "," | rest | join "," }}
               if [ "$HOLDFAST_NODE_NAME" = {{ $name }}-0 ] && [ ! -e "$HOLDFAST_DATA_DIR/identity" ]; then
                 if [ "$(</etc/holdfast/bootstrap/state)" = pending ]; then
+                  {{- if $values.restore }}
+                  bootstrap.sh {{ quote $others }} restore --without-hosts --from "$HOLDFAST_SNAPSHOTS_REPOSITORY" \
+                    --keyring "$HOLDFAST_AUTH_KEYRING" ${RESTORE_TO:+--to "$RESTORE_TO"}
+                  {{- else }}
                   bootstrap.sh {{ quote $others }}{{ with int $values.partitions }} --partitions {{ . }}{{ end }}
+                  {{- end }}
                 else
                   echo "joining the cluster that the ConfigMap {{ .Release.Name }}-bootstrap records; to start a new one, delete that" >&2
                 fi
@@ -66,6 +74,9 @@ spec:
               valueFrom: { fieldRef: { fieldPath: {{ printf "metadata.labels['%s']" $zoneLabel | quote }} } }
             {{- end }}
             - { name: HOLDFAST_DATA_DIR, value: /data/holdfast }
+            {{- if and $values.restore (ne (toString $values.restore) "latest" ) (ne (toString $values.restore) "true") }}
+            - { name: RESTORE_TO, value: {{ quote $values.restore }} }
+            {{- end }}
             - { name: HOLDFAST_JOIN, value: {{ include "holdfast.controllers" (list . 2380) | quote }} }
             {{- range $listener, $port := dict "CLIENT" 2379 "PEER" 2380 "HTTP" 2381 }}
             - { name: HOLDFAST_LISTEN_{{ $listener }}, value: "0.0.0.0:{{ $port }}" }

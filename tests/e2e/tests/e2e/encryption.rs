@@ -214,7 +214,7 @@ fn part(backup: &str, shard: u32) -> v1::BackupPartRequest {
         backup,
         component,
         shard,
-        archive: false,
+        ..Default::default()
     }
 }
 

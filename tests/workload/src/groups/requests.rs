@@ -74,6 +74,7 @@ impl Version {
                 v1::Hook {
                     command,
                     timeout_ms: 3000,
+                    stream: false,
                 },
             )
         };

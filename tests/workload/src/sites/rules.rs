@@ -231,8 +231,14 @@ impl Rules {
     fn database(&self, number: u64) -> v1::Spec {
         let hook = |name: &str| {
             let command = vec![name.to_owned()];
-            let timeout_ms = 3000;
-            (name.to_owned(), v1::Hook { command, timeout_ms })
+            (
+                name.to_owned(),
+                v1::Hook {
+                    command,
+                    timeout_ms: 3000,
+                    stream: false,
+                },
+            )
         };
         let mut spec = self.stateless(number);
         spec.update.get_or_insert_default().max_unavailable = 1;

@@ -52,6 +52,7 @@ impl StepRunner {
         let setup = instance.record.launch().and_then(|launch| launch.setup.clone());
         let mut commands = context.commands(&self.host, self.host.setup_tag(instance.key.0));
         commands.directory = context.inner_paths.shared.to_string_lossy().into_owned();
+        let restore = context.volume_task(&self.host, instance, "load");
         Box::pin(async move {
             let permit = launches.acquire().await;
             let paths = context.paths.clone();
@@ -64,6 +65,9 @@ impl StepRunner {
                 prepared.map_err(|error| format!("cannot create the instance's files: {error}"))?;
             sandbox.copy_files(&paths).await?;
             drop(permit);
+            if let Some(task) = restore.filter(|_| prepared.is_ok()) {
+                prepared = task.restore().await;
+            }
             if let Some(setup) = setup.filter(|_| prepared.is_ok()) {
                 commands.kill_leftovers().await;
                 let limit = duration_or(setup.timeout_ms, setup::DEFAULT_TIMEOUT);

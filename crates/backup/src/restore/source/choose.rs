@@ -96,7 +96,7 @@ pub(super) fn choose(
         (SetSelector::Number(set), _) => set.0 == *number,
         // Nor does a missing key.
         (_, Err(error)) if matches!(error.cause, Cause::MissingKey(_)) => true,
-        (SetSelector::Latest | SetSelector::PointInTime { .. }, read) => read.is_ok(),
+        (SetSelector::Latest | SetSelector::Newest | SetSelector::PointInTime { .. }, read) => read.is_ok(),
         (SetSelector::Until(wall_ms), read) => {
             read.as_ref().is_ok_and(|(_, set)| set.created_wall_ms <= wall_ms)
         }
@@ -106,7 +106,9 @@ pub(super) fn choose(
     let Some(index) = index else {
         let what = match selector {
             SetSelector::Number(set) => format!("set {set}"),
-            SetSelector::Latest | SetSelector::PointInTime { .. } => "snapshot set".to_owned(),
+            SetSelector::Latest | SetSelector::Newest | SetSelector::PointInTime { .. } => {
+                "snapshot set".to_owned()
+            }
             SetSelector::Until(_) => "snapshot set created at or before that time".to_owned(),
         };
         let url = url.to_owned();
@@ -119,7 +121,9 @@ pub(super) fn choose(
     let errors = newer.into_iter().filter_map(|(_, read)| read.err());
     let passed_over = match selector {
         SetSelector::Number(_) | SetSelector::PointInTime { .. } => Vec::new(),
-        SetSelector::Latest | SetSelector::Until(_) => errors.map(|error| error.to_string()).collect(),
+        SetSelector::Latest | SetSelector::Newest | SetSelector::Until(_) => {
+            errors.map(|error| error.to_string()).collect()
+        }
     };
     Ok(ChosenSet {
         set,

@@ -31,9 +31,12 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["namespace", "new_name"], value_parser = clap::value_parser!(u32)
         .range(1..=i64::from(types::limits::PARTITIONS)))]
     partitions: Option<u32>,
-    /// Advance the revision past that of any earlier restore, and compact; use this if clients have seen writes after the snapshot
+    /// Advance the revision past any that a client can have seen, and compact [default]
     #[arg(long)]
     bump_revision: bool,
+    /// Continue at the snapshot's revision, with its history; only for a migration with no write after the snapshot
+    #[arg(long, conflicts_with = "bump_revision")]
+    keep_revisions: bool,
     /// Do not verify the checksum; needed for member/snap/db from etcd's data directory, which has none
     #[arg(long)]
     skip_hash_check: bool,
@@ -106,7 +109,7 @@ pub async fn run(session: Session, args: Args) -> Result {
     }
     output.table_only(|output| table(output, &done.from))?;
     let sent = Arc::default();
-    let bump = args.import.bump_revision;
+    let bump = !args.import.keep_revisions;
     if bump {
         // Passes the revisions of an earlier restore of this file too.
         snapshot.advance_to(machine::restore::revision_before_jump(crate::command::now_ms()));
@@ -153,10 +156,11 @@ fn target_namespace(args: &Args) -> Result<Option<&str>> {
         || args.to.is_some()
         || args.to_revision.is_some()
         || args.keyring.is_some()
-        || !matches!(args.set, Set::Latest)
+        || args.without_hosts
+        || matches!(args.set, Some(Set::Number(_)))
     {
         return Err(Failure::usage(
-            "--keyring, --cluster, --set, --at, --to and --to-revision need a repository, but --from is a file",
+            "--keyring, --cluster, --set, --at, --to, --to-revision and --without-hosts need a repository, but --from is a file",
         ));
     }
     let namespace = args.new_name.as_deref().or(args.namespace.as_deref());

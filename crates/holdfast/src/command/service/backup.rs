@@ -1,5 +1,6 @@
 //! `holdfast service backup`: create, list, delete, restore, drill.
 
+mod in_place;
 mod point_in_time;
 mod restore;
 
@@ -25,7 +26,7 @@ Examples:
   holdfast service backup create cache --wait
   holdfast service backup list cache
 
-A backup holds what the `dump` hooks of a service write, in the snapshot repository. It is named
+A backup holds the volumes of a service, or what its `dump` hooks write, in the snapshot repository. It is named
 NAMESPACE/SERVICE/ID and outlives its service.")]
 pub struct Args {
     #[command(subcommand)]
@@ -72,14 +73,15 @@ Examples:
         #[arg(long)]
         yes: bool,
     },
-    /// Create a new service from a backup, or as of a time
+    /// Restore a service's data, in place or as a new service
     #[command(after_help = "\
 Examples:
-  holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --port-offset 1000 --wait
+  holdfast service backup restore db --time 2026-03-01T12:29:59 --wait
+  holdfast service backup restore db --name copy --no-listeners --wait
   holdfast service backup restore default/cache/20260301T120000Z-7 --name copy --file cache.toml
-  holdfast service backup restore db --time 2026-03-01T12:29:59 --name copy --no-listeners --wait
 
-An existing service is never changed. Each shard runs its `load` hook instead of `bootstrap`.")]
+Without --name, the service stops, its volumes are retained, and new instances load the backup. With --name, no existing
+service is changed.")]
     Restore(restore::Args),
     /// Prove that the latest backup can be restored
     #[command(after_help = "\
@@ -242,9 +244,10 @@ fn table(output: &Output, backups: &[v1::Backup]) -> String {
             )),
             cell(backup.parts.len()),
             cell(size(backup.bytes)),
+            cell(size(backup.uploaded_bytes)),
         ],
         error => vec![cell(&backup.name), Text::styled(error, Severity::Bad)],
     };
-    let header = ["BACKUP", "STARTED (UTC)", "DURATION", "PARTS", "SIZE"];
+    let header = ["BACKUP", "STARTED (UTC)", "DURATION", "PARTS", "SIZE", "UPLOADED"];
     output.table(&header, backups.iter().map(row).collect())
 }

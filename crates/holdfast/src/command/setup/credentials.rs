@@ -128,13 +128,13 @@ pub fn create_keys(host: &Host) -> Result {
     Ok(())
 }
 
-/// Creates the CA and the keyring of a new cluster, and the certificates of its first host.
-pub fn create_cluster(host: &Host) -> Result {
+/// Creates the CA of a new cluster, its keyring unless it has one, and the certificates of its first host.
+pub fn create_cluster(host: &Host, keyring: Option<String>) -> Result {
     let authority = Authority::generate(Validity::from_now(pki::CA_LIFETIME)).map_err(failed)?;
     let mut issued = v1::JoinHostResponse {
         authorities: authority.cert().to_owned(),
         issuing_key: authority.key().to_owned(),
-        keyring: keyring::Keyring::generate_line(),
+        keyring: keyring.unwrap_or_else(keyring::Keyring::generate_line),
         ..Default::default()
     };
     let keys = HostKeys::new(&request(host)?).map_err(failed)?;

@@ -211,19 +211,14 @@ required = true
 keyring = "{KEYRING}"
 
 [snapshots]
-repository = {repository}
-encrypt = {encrypt}
-archive = {archive}
-"#,
+{snapshots}"#,
         name = host.name,
         zone = host.zone.as_deref().unwrap_or_default(),
         data_dir = layout.data_dir,
         ca = layout.ca().display(),
         cert = layout.cert().display(),
         key = layout.key().display(),
-        repository = Value::from(host.snapshots.repository.as_str()),
-        encrypt = host.snapshots.encrypt,
-        archive = host.snapshots.archive,
+        snapshots = toml::to_string(&host.snapshots).unwrap_or_default(),
     )
 }
 

@@ -108,6 +108,16 @@ pub struct Host {
     /// `None` on the host that has created the cluster.
     pub joined: Option<Joined>,
     pub snapshots: Snapshots,
+    /// Set on the host that has restored the cluster.
+    pub restored: Option<Restored>,
+}
+
+/// What `--restore` has selected.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Restored {
+    pub cluster: String,
+    /// `None` for the latest.
+    pub time_ms: Option<u64>,
 }
 
 /// The cluster, when the host joined it.
@@ -125,8 +135,8 @@ pub struct Joined {
 #[serde(default)]
 pub struct Snapshots {
     pub repository: String,
-    pub encrypt: bool,
-    pub archive: bool,
+    pub encrypt: Option<bool>,
+    pub archive: Option<bool>,
 }
 
 impl Host {

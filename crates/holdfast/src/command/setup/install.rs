@@ -68,9 +68,13 @@ pub fn show(host: &Host, output: &Output) -> Result {
     })
 }
 
-/// `is_new` says whether the command has `--new`.
+/// `is_new` says whether the command has `--new` or `--restore`.
 pub async fn run(plan: Plan, is_new: bool, output: &Output) -> Result {
-    let Plan { mut host, invitation } = plan;
+    let Plan {
+        mut host,
+        invitation,
+        keyring,
+    } = plan;
     if host.stage >= Stage::Drained {
         return Err(Failure::usage("this host is leaving its cluster")
             .with_hint("finish with `holdfast setup --leave`"));
@@ -81,7 +85,7 @@ pub async fn run(plan: Plan, is_new: bool, output: &Output) -> Result {
         eprintln!("created the keys of {} at {}", host.name, host.address);
         match &invitation {
             Some(invitation) => credentials::join(&mut host, invitation).await?,
-            None => credentials::create_cluster(&host)?,
+            None => credentials::create_cluster(&host, keyring)?,
         }
         eprintln!("stored the certificates");
         host.reach(Stage::Enrolled)?;
@@ -147,7 +151,14 @@ fn configure(host: &mut Host) -> Result {
                 "treat the host as reinstalled: move {CONFIG_DIR} and /var/lib/holdfast* away, and join with a token for its name"
             )));
         }
-        system::run(system::command_as(user, system::program())?.args(["init", "--data-dir", data_dir]))?;
+        match &host.restored {
+            Some(restored) => super::restore::run(&host.snapshots.repository, restored)?,
+            None => system::run(system::command_as(user, system::program())?.args([
+                "init",
+                "--data-dir",
+                data_dir,
+            ]))?,
+        }
         eprintln!("created the cluster");
     }
     host.reach(Stage::Configured)?;
@@ -302,6 +313,10 @@ fn describe(done: &Done) -> String {
         );
     }
     let mut text = format!("{name} is running.");
+    if done.host.restored.is_some() {
+        text +=
+            " The services load their backups as hosts join; `holdfast service list` shows how far they are.";
+    }
     if !done.copy_files.is_empty() {
         let files = done.copy_files.join(" and ");
         text += &format!(

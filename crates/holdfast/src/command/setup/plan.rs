@@ -8,7 +8,7 @@ use crate::args::Global;
 use crate::command::daemon::host_name;
 use crate::command::now_ms;
 use crate::failure::{Failure, Result};
-use crate::output::count;
+use crate::output::{Output, count};
 use crate::renewal::client_addresses;
 use auth::certificates::HostRole;
 use holdfast_client::v1;
@@ -27,15 +27,18 @@ pub struct Plan {
     pub host: Host,
     /// Set if the host has yet to join.
     pub invitation: Option<Invitation>,
+    /// Set if the host has yet to store the keyring of the cluster that it restores.
+    pub keyring: Option<String>,
 }
 
-pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
+pub async fn make(args: &Args, global: &Global, output: &Output) -> Result<Plan> {
     let earlier = Host::load()?;
     if let Some(host) = earlier.clone().filter(|host| host.stage > Stage::Planned) {
         check_same(args, global, &host)?;
         return Ok(Plan {
             host,
             invitation: None,
+            keyring: None,
         });
     }
     let invitation = args
@@ -47,10 +50,18 @@ pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
     super::name(&name).map_err(|error| {
         Failure::usage(format!("the host name {name:?} is unsuitable: {error}")).with_hint("set --name")
     })?;
-    if invitation.is_none() && !args.new && !args.settings.dry_run {
+    let settings = &args.settings;
+    if invitation.is_none() && !args.new && !args.restore && !settings.dry_run {
         confirm_new(&name)?;
     }
-    let settings = &args.settings;
+    if invitation.is_none()
+        && settings.repository.as_deref().unwrap_or_default().is_empty()
+        && !settings.no_backups
+        && !settings.dry_run
+    {
+        return Err(Failure::usage("a new cluster needs a place for its backups")
+            .with_hint("add --repository s3://BUCKET/PREFIX, or accept the loss of all data with its hosts with --no-backups"));
+    }
     let repository = settings.repository.clone().unwrap_or_default();
     let mut host = Host {
         stage: Stage::Planned,
@@ -66,10 +77,10 @@ pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
         controllers: Vec::new(),
         joined: None,
         snapshots: Snapshots {
-            encrypt: true,
-            archive: !repository.is_empty(),
             repository,
+            ..Snapshots::default()
         },
+        restored: None,
     };
     let mut findings = match &invitation {
         Some(invitation) => plan_join(&mut host, invitation, earlier.as_ref()).await?,
@@ -89,7 +100,16 @@ pub async fn make(args: &Args, global: &Global) -> Result<Plan> {
         findings.extend(checks::recipe_ports(&Recipe::built_in()));
     }
     report(&findings)?;
-    Ok(Plan { host, invitation })
+    let mut keyring = None;
+    if let Some(file) = &args.keyring {
+        (host.restored, keyring) =
+            Some(super::restore::plan(args, &host.snapshots.repository, file, output).await?).unzip();
+    }
+    Ok(Plan {
+        host,
+        invitation,
+        keyring,
+    })
 }
 
 fn confirm_new(name: &str) -> Result {
@@ -122,7 +142,17 @@ fn check_same(args: &Args, global: &Global, host: &Host) -> Result {
         .and_then(|_| find_token(args.token.as_deref(), global).ok());
     let pinned = token.as_deref().and_then(auth::certificates::pinned_authorities);
     let differences = [
-        ("--new", args.new && host.joined.is_some()),
+        (
+            "--new",
+            args.new && (host.joined.is_some() || host.restored.is_some()),
+        ),
+        ("--restore", args.restore && host.restored.is_none()),
+        (
+            "--time",
+            args.restore
+                && args.time.filter(|time_ms| *time_ms != u64::MAX)
+                    != host.restored.as_ref().and_then(|restored| restored.time_ms),
+        ),
         ("--join", args.join.is_some() && host.joined.is_none()),
         (
             "the token",

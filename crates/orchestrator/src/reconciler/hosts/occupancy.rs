@@ -9,7 +9,7 @@ use super::{Hosts, RECONNECT_GRACE};
 pub enum Occupancy {
     /// Neither an instance nor a data directory.
     Empty,
-    /// An instance or a data directory. A host that stands for a Kubernetes cluster is always in use.
+    /// An instance or a data directory, even an orphan's. A host that stands for a Kubernetes cluster is always in use.
     InUse,
     /// It has reported nothing, but its reports may be missing or stale.
     Unknown,
@@ -26,7 +26,12 @@ impl Hosts {
         let mut reports = state.reports.values().map(|report| &report.content);
         let is_used = reports.any(|report| !report.instances.is_empty() || !report.directories.is_empty());
         let is_current = state.silent_since.is_none() && state.connected_at.elapsed() >= RECONNECT_GRACE;
-        if is_used || state.hello.drivers == [KUBERNETES_DRIVER] {
+        let mut orphans = state
+            .connection
+            .iter()
+            .flat_map(|connection| connection.orphans());
+        let has_orphan = orphans.any(|orphan| orphan.running > 0 || orphan.directories > 0);
+        if is_used || has_orphan || state.hello.drivers == [KUBERNETES_DRIVER] {
             Occupancy::InUse
         } else if is_current {
             Occupancy::Empty

@@ -9,8 +9,7 @@ use service_machine::group::{BACKUP_OPERATION, RolePhase, Stage};
 use service_machine::workload::Election;
 use service_machine::{Desired, Group, Instance, InstanceState, OperationState, ServiceRecords, read};
 
-use crate::reconciler::hosts::Hosts;
-use crate::reconciler::topology;
+use crate::reconciler::{ReconcilerState, topology};
 
 /// A running service that this node leads.
 struct Database {
@@ -18,6 +17,7 @@ struct Database {
     records: ServiceRecords,
     members: Vec<v1::MemberInfo>,
     wall_ms: u64,
+    backs_up_by_default: bool,
 }
 
 /// The name, the help text and the value of a gauge. An unknown value has no sample.
@@ -118,10 +118,10 @@ const GAUGES: [Gauge; 12] = [
 ];
 
 /// Writes the gauges of the services in these key spaces.
-pub(super) fn write(core: &Core, hosts: &Hosts, spaces: &[u32], page: &mut MetricsPage) {
+pub(super) fn write(core: &Core, state: &ReconcilerState, spaces: &[u32], page: &mut MetricsPage) {
     let databases: Vec<Database> = spaces
         .iter()
-        .filter_map(|id| Database::read(core, hosts, *id))
+        .filter_map(|id| Database::read(core, state, *id))
         .collect();
     for (name, help, value) in GAUGES {
         page.describe(name, "gauge", help);
@@ -157,7 +157,7 @@ pub(super) fn write(core: &Core, hosts: &Hosts, spaces: &[u32], page: &mut Metri
 }
 
 impl Database {
-    fn read(core: &Core, hosts: &Hosts, id: u32) -> Option<Database> {
+    fn read(core: &Core, state: &ReconcilerState, id: u32) -> Option<Database> {
         let found = core.key_space_by_id(id)?;
         let space = Space {
             slot: found.slot,
@@ -168,12 +168,13 @@ impl Database {
         if records.service.desired() != Desired::Running || records.spec()?.in_downtime(wall_ms) {
             return None;
         }
-        let members = |group| topology::describe(core, hosts, id, &records, group).members;
+        let members = |group| topology::describe(core, &state.hosts, id, &records, group).members;
         Some(Database {
             name: found.name.to_string(),
             members: records.groups.values().flat_map(members).collect(),
             records,
             wall_ms,
+            backs_up_by_default: state.backs_up_by_default(core),
         })
     }
 
@@ -182,7 +183,7 @@ impl Database {
     }
 
     fn backup_interval_ms(&self) -> Option<u64> {
-        Some(self.records.spec()?.backup.as_ref()?.every_ms).filter(|every_ms| *every_ms > 0)
+        self.records.spec()?.backup_interval_ms(self.backs_up_by_default)
     }
 
     /// Whether some replicas report on their link to the primary, and none of them has one.

@@ -1,7 +1,6 @@
 //! Scenarios for the order of starts, updates, stops and hooks, for resharding, and for backups.
 
 use checker::database::Loss;
-use machine::outcome::Empty;
 use service_machine::command::Change;
 use service_machine::group::{BACKUP_OPERATION, Stage};
 use service_machine::workload::{BackupPolicy, Component, hook};
@@ -255,7 +254,7 @@ fn backup_dumps_a_replica_of_each_shard_once() {
     let mut world = World::running(&[sharded(2, &[hook::DUMP])]);
     world.changes_owner = true;
     world.programs.hanging.insert(("db-1-1".to_owned(), hook::DUMP));
-    world.commit(Change::StartBackup(Empty {}));
+    world.commit(Change::StartBackup(Default::default()));
     world.run_for(5000);
     assert_eq!(world.plan.finished_backup, None);
     assert_eq!(last_backup(&world).text, "1 of 2 shards uploaded");
@@ -268,7 +267,7 @@ fn backup_dumps_a_replica_of_each_shard_once() {
 fn failing_dump_fails_the_backup() {
     let mut world = World::running(&[sharded(2, &[hook::DUMP])]);
     world.programs.failing.insert(("db-1-1".to_owned(), hook::DUMP));
-    world.commit(Change::StartBackup(Empty {}));
+    world.commit(Change::StartBackup(Default::default()));
     world.until(|world| last_backup(world).state() == OperationState::Failed);
     assert!(last_backup(&world).text.contains("disk full"));
     world.settle();
@@ -276,22 +275,29 @@ fn failing_dump_fails_the_backup() {
 }
 
 #[test]
-fn scheduled_backup_is_due_after_its_interval() {
+fn first_backup_is_due_at_once_and_the_next_after_its_interval() {
     let components = vec![sharded(1, &[hook::DUMP])];
     let mut world = World::new(&components);
     let backup = Some(BackupPolicy {
-        drill_every: 0,
         every_ms: 20_000,
-        keep: 0,
+        ..BackupPolicy::default()
     });
     world.commit(apply(Spec {
         components,
         backup,
         ..Spec::default()
     }));
-    for _ in 0..2 {
-        assert_eq!(world.until(|world| world.plan.starts_backup), 20_000);
-        world.commit(Change::StartBackup(Empty {}));
+    for is_first in [true, false, false] {
+        let waited_ms = world.until(|world| world.plan.starts_backup);
+        assert!(
+            if is_first {
+                waited_ms < 10_000
+            } else {
+                waited_ms == 20_000
+            },
+            "{waited_ms}"
+        );
+        world.commit(Change::StartBackup(Default::default()));
         world.plan.starts_backup = false;
         world.programs.failing.insert(("db-0-1".to_owned(), hook::DUMP));
     }

@@ -17,18 +17,18 @@ pub fn parse(text: &str) -> std::result::Result<u64, String> {
     }
 }
 
-fn is_base(backup: &v1::Backup) -> bool {
-    backup.complete && backup.parts.iter().any(|part| !part.archive_from.is_empty())
-}
-
-/// The name of the service's newest backup from which its archive can be replayed to `wall_ms`.
+/// The name of the service's newest backup that was complete at `wall_ms`. Those of a namesake, such as a deleted service,
+/// count only if it has none of its own.
 pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Result<String> {
     let service: ServiceName = service
         .parse()
         .map_err(|error| Failure::usage(format!("invalid service {service:?}: {error}")))?;
     let mut backups = session.call(session.cluster.backups(&service)).await?;
-    backups.retain(is_base);
-    if let Some(backup) = backups.iter().rfind(|backup| backup.finished_wall_ms <= wall_ms) {
+    let has_own = backups
+        .iter()
+        .any(|backup| backup.is_own && backup.finished_wall_ms <= wall_ms);
+    backups.retain(|backup| backup.complete && backup.is_own == has_own);
+    if let Some(backup) = backup::base_backup(&backups, wall_ms) {
         return Ok(backup.name.clone());
     }
     let text = match backups.first() {
@@ -36,9 +36,14 @@ pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Resu
             "the earliest time to which {service} can be restored is {}",
             date(oldest.finished_wall_ms)
         ),
-        None => format!("service {service} has no backup that was taken with `archive`"),
+        None => format!("service {service} has no backup"),
     };
     Err(Failure::failed(text).with_hint(LIST_HINT))
+}
+
+/// Whether a backup can be restored to a later time.
+pub fn has_archive(backup: &v1::Backup) -> bool {
+    backup.parts.iter().any(|part| !part.archive_from.is_empty())
 }
 
 /// Checks that a backup and its archive span `wall_ms`, unless that is 0.
@@ -49,7 +54,7 @@ pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
         .map(|part| part.archive_end_wall_ms.max(backup.finished_wall_ms))
         .min();
     match end_ms {
-        _ if wall_ms == 0 => Ok(()),
+        _ if wall_ms == 0 || wall_ms == END_OF_ARCHIVE => Ok(()),
         None => Err(
             Failure::failed(format!("backup {name} was taken without `archive`"))
                 .with_hint("restore it without a time"),
@@ -61,7 +66,7 @@ pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
             );
             Err(Failure::failed(text).with_hint("name its service instead, which selects an earlier backup"))
         }
-        Some(end_ms) if wall_ms > end_ms && wall_ms != END_OF_ARCHIVE => {
+        Some(end_ms) if wall_ms > end_ms => {
             let text = format!("the archive of backup {name} ends at {}", date(end_ms));
             Err(Failure::failed(text)
                 .with_hint("times are in UTC; wait a minute for more of it, or use --time latest"))
@@ -89,6 +94,6 @@ mod tests {
             [0, 9, 10, 20, 21, END_OF_ARCHIVE].map(|wall_ms| check(&backup, wall_ms).is_ok())
         };
         assert_eq!(accepted(backup("first")), [true, false, true, true, false, true]);
-        assert_eq!(accepted(backup("")), [true, false, false, false, false, false]);
+        assert_eq!(accepted(backup("")), [true, false, false, false, false, true]);
     }
 }

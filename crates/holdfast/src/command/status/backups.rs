@@ -1,0 +1,80 @@
+//! The part of `holdfast status` that says how much of each service's data can be restored.
+
+use std::time::Duration;
+
+use holdfast_client::{ErrorKind, v1};
+use serde::Serialize;
+
+use super::Session;
+use crate::output::{Output, Severity, Text, cell, date};
+
+/// Time limit for listing the services. `status` has to respond whatever is down.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Serialize)]
+pub struct Coverage {
+    service: String,
+    #[serde(flatten)]
+    coverage: v1::BackupCoverage,
+    drills: v1::DrillHistory,
+}
+
+/// Returns the coverage of the services that the caller may list, and adds those whose backups are failing to the problems.
+pub async fn read(session: &Session, status: &mut v1::StatusResponse) -> Vec<Coverage> {
+    if status.partitions_with_leader < status.partitions {
+        return Vec::new();
+    }
+    let views = match tokio::time::timeout(LIST_TIMEOUT, session.cluster.available_services("")).await {
+        Ok(Ok(listed)) => listed.services,
+        Ok(Err(error)) if error.kind == ErrorKind::Denied => Vec::new(),
+        Ok(Err(_)) | Err(_) => {
+            status.notices.push(
+                "the backups of services are not shown, because the services cannot be listed".to_owned(),
+            );
+            Vec::new()
+        }
+    };
+    let coverage = |view: v1::ServiceView| {
+        Some(Coverage {
+            service: format!("{}/{}", view.namespace, view.name),
+            coverage: view.coverage?,
+            drills: view.service?.drills.unwrap_or_default(),
+        })
+    };
+    let all: Vec<Coverage> = views.into_iter().filter_map(coverage).collect();
+    let failing = all.iter().filter(|one| one.coverage.is_failing);
+    status
+        .problems
+        .extend(failing.map(|one| format!("service {}: {}", one.service, one.coverage.gap)));
+    all
+}
+
+/// Begins with an empty line. Empty if no service has data.
+pub fn table(output: &Output, all: &[Coverage]) -> String {
+    if all.is_empty() {
+        return String::new();
+    }
+    let row = |Coverage {
+                   service,
+                   coverage,
+                   drills,
+               }: &Coverage| {
+        let restorable = match coverage.restorable_wall_ms {
+            0 => cell("-"),
+            wall_ms => cell(date(wall_ms)),
+        };
+        let drill = match drills.passed_wall_ms {
+            _ if !drills.failure.is_empty() => Text::styled("failed", Severity::Bad),
+            0 => cell("never"),
+            wall_ms => cell(format!("passed {}", date(wall_ms))),
+        };
+        let gap = match coverage.gap.as_str() {
+            "" => cell("-"),
+            _ if coverage.is_failing => Text::styled("see the problem above", Severity::Bad),
+            gap => Text::styled(gap, Severity::Warn),
+        };
+        vec![cell(service), restorable, drill, gap]
+    };
+    let header = ["SERVICE", "RESTORABLE TO (UTC)", "LAST DRILL", "NOT BACKED UP"];
+    format!("\n\n{}", output.table(&header, all.iter().map(row).collect()))
+}

@@ -1,0 +1,134 @@
+//! Starts backups, drills and restores, and fits a specification to what the cluster can back up.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use machine::outcome::Empty;
+use node::ServerError;
+use proto::v1;
+use service_machine::backup::STREAMS_BACKUPS;
+use service_machine::command::StartBackup;
+use service_machine::{Change, Spec};
+
+use super::{Service, allocated, operation, view};
+use crate::BackupCatalog;
+use crate::reconciler::lost_data;
+use crate::reconciler::wire::transcode;
+
+impl Service {
+    /// Starts a backup of a service, or returns the one in progress.
+    pub fn start_backup(
+        &self,
+        namespace: String,
+        name: String,
+    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
+        self.start_operation(namespace, name, Change::StartBackup(StartBackup::default()))
+    }
+
+    /// Starts a restore drill of a service, or returns the one in progress.
+    pub fn start_drill(
+        &self,
+        namespace: String,
+        name: String,
+    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
+        self.start_operation(namespace, name, Change::StartDrill(Empty {}))
+    }
+
+    fn start_operation(
+        &self,
+        namespace: String,
+        name: String,
+        change: Change,
+    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
+        let service = self.clone();
+        Box::pin(async move {
+            let space = service.space(&namespace, &name).await?;
+            let desired = view::read_desired(&service.core, &space).await?;
+            if desired.is_some_and(|(_, spec)| transcode::<_, Spec>(&spec).has_plain_volumes()) {
+                service.require_streams("a backup of volumes")?;
+            }
+            let started = service.write(&space, change).await?;
+            operation::get(&service, &namespace, &name, allocated(&started)).await
+        })
+    }
+
+    /// Replaces the data of a service by one of its backups.
+    pub fn start_restore(
+        &self,
+        backup: v1::Backup,
+        to_wall_ms: u64,
+    ) -> BoxFuture<'static, Result<(), ServerError>> {
+        let service = self.clone();
+        Box::pin(async move {
+            service.require_streams("a restore in place")?;
+            let space = service.space(&backup.namespace, &backup.service).await?;
+            let change = lost_data::start_restore(&backup, to_wall_ms, 0);
+            service.write(&space, change).await.map(drop)
+        })
+    }
+
+    /// Connects the orchestrator to the repository. Only the first call has an effect.
+    pub fn use_backups(&self, catalog: Arc<dyn BackupCatalog>) {
+        self.services.catalog.get_or_init(|| catalog);
+    }
+
+    fn require_streams(&self, what: &str) -> Result<(), ServerError> {
+        if self.core.map().version() >= STREAMS_BACKUPS {
+            return Ok(());
+        }
+        let text = format!(
+            "{what} needs cluster version {}; upgrade all controllers",
+            STREAMS_BACKUPS.0
+        );
+        Err(ServerError::Invalid { text })
+    }
+
+    /// Removes an archive that has nowhere to go, whose files would fill the volumes. `written` is the spec without defaults.
+    /// Returns a warning if the user has configured that archive.
+    pub(super) fn decide_backups(
+        &self,
+        spec: &mut Spec,
+        written: &Spec,
+        desired: Option<&Spec>,
+    ) -> Result<Option<String>, ServerError> {
+        if spec.declines_backups() {
+            self.require_streams("`backup = false`")?;
+        }
+        if spec.has_plain_volumes() && (spec.backup.is_some() || !spec.restore_from.is_empty()) {
+            self.require_streams("a backup of volumes")?;
+        }
+        let can_stream = self.core.map().version() >= STREAMS_BACKUPS;
+        let has_repository = self
+            .services
+            .catalog
+            .get()
+            .is_some_and(|catalog| catalog.has_repository());
+        let is_declined = spec.declines_backups();
+        let mut warning = None;
+        for component in &mut spec.components {
+            let archive_in = |spec: &Spec| spec.part(&component.name)?.archive;
+            // Another controller has accepted it, and so has a repository.
+            let is_possible = has_repository || desired.and_then(archive_in).is_some();
+            let is_configured = archive_in(written)
+                .is_some_and(|archive| archive.retain_ms != 0 || component.spec.launch.origin.is_none());
+            if is_configured && (is_declined || !is_possible) {
+                let reason = if is_declined {
+                    "the file has `backup = false`"
+                } else {
+                    "the cluster has no repository"
+                };
+                warning = Some(format!(
+                    "component {} has no archive, because {reason}",
+                    component.name
+                ));
+            }
+            if is_declined || !is_possible {
+                component.spec.archive = None;
+            }
+            for hook in component.spec.hooks.values_mut() {
+                hook.stream &= can_stream;
+            }
+        }
+        Ok(warning)
+    }
+}

@@ -1,0 +1,160 @@
+//! Schedules a service's backups, and follows those of plain volumes. `components::summary` follows those of groups.
+
+use service_machine::{Desired, Health, InstanceState, Operation, OperationState, instance_name};
+
+use crate::driver::Snapshot;
+use crate::services::{ServiceInput, ServicePlan};
+
+/// Delay before a failed backup is repeated.
+const RETRY_MS: u64 = 10 * 60 * 1000;
+/// Failures of one part after which a backup has failed.
+pub(crate) const DUMP_ATTEMPTS: u32 = 3;
+/// How long a backup waits for an instance that does not begin its part.
+const START_TIMEOUT_MS: u64 = 2 * 60 * 1000;
+
+/// Starts the next scheduled backup, or wakes the planner when it is due.
+pub(crate) fn schedule(snapshot: Snapshot<'_>, plan: &mut ServicePlan) {
+    let Some(every_ms) = snapshot
+        .spec
+        .backup_interval_ms(snapshot.limits.backs_up_by_default)
+    else {
+        return;
+    };
+    match next_backup_ms(snapshot, every_ms).saturating_sub(snapshot.wall_ms) {
+        0 => plan.starts_backup = true,
+        left_ms => plan.wake(snapshot.now_ms.saturating_add(left_ms)),
+    }
+}
+
+/// When the next backup is due. Data that no backup covers gets one as soon as it is served, and a failed one is repeated early.
+fn next_backup_ms(snapshot: Snapshot<'_>, every_ms: u64) -> u64 {
+    let all = snapshot.all;
+    let last = all.last_backup();
+    let last_ms = last.map_or(all.service.created_wall_ms, |last| last.started_wall_ms);
+    let status = &all.service.status;
+    // A base backup waits for the restart that enables the archive.
+    let is_enabling_archive = snapshot.spec.archive_retention_ms().is_some()
+        && (status.last_good != all.service.version || status.rollout.is_some());
+    if status.last_good == 0
+        || is_enabling_archive
+        || !matches!(status.health(), Health::Ready | Health::Degraded)
+    {
+        return last_ms.saturating_add(every_ms);
+    }
+    match last {
+        Some(last) if last.started_wall_ms < uncovered_since_ms(snapshot) => 0,
+        Some(last) if last.state() == OperationState::Failed => {
+            last_ms.saturating_add(every_ms.min(RETRY_MS))
+        }
+        Some(_) => last_ms.saturating_add(every_ms),
+        None => 0,
+    }
+}
+
+/// The last time at which earlier backups stopped being a base for the present: a restore, a new archive or other shards.
+fn uncovered_since_ms(snapshot: Snapshot<'_>) -> u64 {
+    let Snapshot { all, spec, .. } = snapshot;
+    let layout = |spec: &service_machine::Spec| (spec.archive_retention_ms().is_some(), spec.shard_count());
+    let versions = all
+        .versions
+        .iter()
+        .filter(|version| version.number <= all.service.version);
+    let alike = versions
+        .clone()
+        .rev()
+        .take_while(|version| layout(&version.spec) == layout(spec));
+    // The oldest retained version need not be the first with this layout.
+    let changed = alike
+        .last()
+        .filter(|first| versions.clone().any(|older| older.number < first.number));
+    let times = [
+        changed.map_or(0, |version| version.created_wall_ms),
+        all.service
+            .restore
+            .as_ref()
+            .map_or(0, |restore| restore.started_wall_ms),
+        // An epoch is the Unix time of a cluster's restore.
+        all.service.restore_epoch.saturating_mul(1000),
+    ];
+    times
+        .into_iter()
+        .filter(|time| *time <= snapshot.wall_ms)
+        .max()
+        .unwrap_or(0)
+}
+
+/// For a service without components, starts a scheduled backup, or returns the new state of the one in progress.
+pub(crate) fn advance_volumes(
+    snapshot: Snapshot<'_>,
+    input: ServiceInput<'_>,
+    plan: &mut ServicePlan,
+) -> Option<Operation> {
+    let all = snapshot.all;
+    let Some(backup) = all.open_backup() else {
+        if snapshot.desired() == Desired::Running && all.volumes_to_back_up().next().is_some() {
+            schedule(snapshot, plan);
+        }
+        return None;
+    };
+    let (state, text) = match volume_progress(snapshot, input, backup, plan) {
+        _ if backup.state() == OperationState::Cancelling => {
+            (OperationState::Cancelled, "cancelled".to_owned())
+        }
+        Err(failure) => (OperationState::Failed, failure),
+        Ok((done, total)) => {
+            plan.finished_backup = (done == total).then_some(backup.id);
+            (
+                OperationState::Running,
+                format!("{done} of {total} volumes uploaded"),
+            )
+        }
+    };
+    let next = Operation {
+        state: state.into(),
+        text,
+        ..backup.clone()
+    };
+    (next != *backup).then_some(next)
+}
+
+/// The numbers of uploaded volumes and of all, or why the backup has failed.
+fn volume_progress(
+    snapshot: Snapshot<'_>,
+    input: ServiceInput<'_>,
+    backup: &Operation,
+    plan: &mut ServicePlan,
+) -> Result<(usize, usize), String> {
+    let total = snapshot.all.volumes_to_back_up().count();
+    if snapshot.desired() != Desired::Running || total == 0 {
+        return Err("the service has no running instance with a volume".to_owned());
+    }
+    let mut done = 0;
+    for instance in snapshot.all.volumes_to_back_up() {
+        let name = instance_name(instance);
+        let task = input
+            .reports
+            .get(&instance.id)
+            .and_then(|report| report.task.as_ref());
+        match task.filter(|task| task.id == backup.id) {
+            _ if matches!(
+                instance.state(),
+                InstanceState::Lost | InstanceState::Failed | InstanceState::Offline
+            ) =>
+            {
+                return Err(format!("{name} is not running"));
+            }
+            Some(task) if task.done => done += 1,
+            Some(task) if task.failures >= DUMP_ATTEMPTS => return Err(format!("{name}: {}", task.output)),
+            Some(_) => {}
+            None => match (backup.started_wall_ms + START_TIMEOUT_MS).saturating_sub(snapshot.wall_ms) {
+                // A new leader has no reports at first.
+                0 if input.reports.contains_key(&instance.id) => {
+                    return Err(format!("{name} is not running, or its agent has to be upgraded"));
+                }
+                0 => {}
+                left_ms => plan.wake(snapshot.now_ms.saturating_add(left_ms)),
+            },
+        }
+    }
+    Ok((done, total))
+}
