@@ -213,7 +213,7 @@ LONG_SUITES = {
         "the driver, the agents, the operator and the Helm chart on real Kubernetes clusters",
         "tests.integration.kubernetes",
         installs="test kubernetes",
-        builds="--bin holdfast --bin kubernetes-conformance",
+        builds="--bin holdfast --bin kubernetes-conformance --bin example-counter",
         needs_root=True,
         isolation=Isolation("kubernetes.clusters", deadline_seconds=600),
     ),

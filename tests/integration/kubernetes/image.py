@@ -93,6 +93,8 @@ def build(directory: Path, holdfast: Path | None, databases: Sequence[str] = (),
         shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/certs")
         copy_files(root, [holdfast])
         (root / "bin" / holdfast.name).rename(root / "bin/holdfast")
+        if "entities" in databases:
+            copy_files(root, [holdfast.with_name("example-counter")])
         if shutil.which("strip"):
             subprocess.run(["strip", root / "bin/holdfast"], check=True)
 

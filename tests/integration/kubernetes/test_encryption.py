@@ -1,4 +1,4 @@
-"""With the chart's defaults, no row or password of a database crosses the network in plaintext."""
+"""With the chart's defaults, no row or password of a database, and no call of an entity, is sent in plaintext."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROW = "a-confidential-row"
 class EncryptionTest(InstalledTest):
     @classmethod
     def setUpClass(cls):
-        cls.installed = installed = Installed(3, ["postgres", "mariadb"])
+        cls.installed = installed = Installed(3, ["postgres", "mariadb", "entities"])
         installed.values["operator"]["namespaces"] = ["shop"]
         installed.cluster.kubectl("create", "namespace", "shop")
         installed.helm("install", "--create-namespace")
@@ -50,6 +50,31 @@ class EncryptionTest(InstalledTest):
         capture = Capture(ROW, PASSWORD)
         self.addCleanup(capture.stop)
         return capture
+
+    def test_entities(self):
+        sandbox, capture = self.installed.sandbox, self.capture()
+        member = ["--verbs=attach", "--resources=entities", "--names=counter"]
+        sandbox.output("auth", "role", "apply", "counter-member", *member)
+        token = sandbox.output("auth", "token", "create", "counter", "--role=counter-member").strip()
+        self.installed.set_secret("shop", "token", token)
+        self.installed.set_secret("shop", "ca", (sandbox.dir / "ca.crt").read_text())
+        script = 'echo "$CA" >/tmp/ca.crt; HOLDFAST_CACERT=/tmp/ca.crt exec example-counter'
+        service = {
+            "command": ["sh", "-c", script],
+            "kubernetes": {"image": IMAGE, "image_pull_policy": "Never"},
+            "instances": 2,
+            "secrets": {"HOLDFAST_TOKEN": "token", "CA": "ca"},
+            "entities": {},
+        }
+        until("it is admitted", lambda: checked(self.installed.attempt("shop", "counter", {"service": service})))
+        self.installed.await_reason("shop", "counter", "Ready")
+        for number in range(16):
+            call = ["entity", "call", "shop/counter", f"counter/{ROW}-{number}", "add", number]
+            self.assertEqual(int(sandbox.output(*call)), number)
+        shards = sandbox.json("entity", "shards", "shop/counter")["shards"]
+        self.assertEqual(len({shard["member"] for shard in shards} - {0}), 2)
+        self.assertEqual(capture.found, set())
+        sandbox.output("service", "delete", "shop/counter", "--yes", "--take-over", "--wait")
 
     def test_postgres(self):
         capture = self.capture()

@@ -30,6 +30,15 @@ class Tokens(OperationsTest):
         for token in [older, self.create("--role", "viewer"), self.create()]:
             self.assertEqual((self.can(token, "read"), self.can(token, "write")), (True, False))
 
+    def test_a_certificate_is_all_that_an_etcd_client_needs(self) -> None:
+        self.output("tls", "issue", "user", "patroni", "--group", "holdfast:etcd-clients", "--dir", "tls")
+        tls = ["--cacert=tls/ca.crt", "--cert=tls/patroni.crt", "--key=tls/patroni.key"]
+        etcdctl = [self.require("etcdctl", "test"), "--endpoints", self.sandbox.endpoints, *tls]
+        checked(run(*etcdctl, "put", "leader", "one", cwd=self.dir))
+        self.assertIn("one", checked(run(*etcdctl, "get", "leader", cwd=self.dir)))
+        for request in ["apply services", "read secrets", "read keys -n other"]:
+            self.assertEqual(self.sandbox.run(*tls, "auth", "can-i", *request.split()).stdout.strip(), "no")
+
     def test_an_expired_token_does_not_keep_its_role_from_deletion(self) -> None:
         self.output("auth", "role", "apply", "brief", "--verbs", "read", "--resources", "cluster")
         self.create("--role", "brief", "--ttl", "1s")

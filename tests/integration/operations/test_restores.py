@@ -155,7 +155,7 @@ class Imports(OperationsTest):
         for _ in range(2):
             self.abandon()
             self.output(
-                "restore", "--from", "etcd.db", "--bump-revision", "--data-dir", "node-1", "--partitions", 1
+                "restore", "--from", "etcd.db", "--data-dir", "node-1", "--partitions", 1
             )
             self.start_again()
             self.assertGreater(self.put("first"), seen)

@@ -327,15 +327,16 @@ class Service:
         until("the replicas have caught up", has_caught_up)
 
     def backup(self) -> str:
-        self.sandbox.output("service", "backup", "create", self.name)
-        return self.await_backup()
+        return self.sandbox.json("service", "backup", "create", self.name, "--wait")["name"]
 
     def await_backup(self) -> str:
+        """Returns the newest complete backup."""
+
         def complete() -> list[str]:
             backups = self.sandbox.json("service", "backup", "list", self.name)["backups"]
             return [backup["name"] for backup in backups if backup["complete"]]
 
-        return until("the backup is complete", complete)[0]
+        return until("the backup is complete", complete)[-1]
 
 
 def members(group: dict) -> list[Member]:

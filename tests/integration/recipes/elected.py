@@ -151,11 +151,13 @@ class ElectedScenarios:
         self.service.await_replication()
         saved = list(self.load.acknowledged)
         self.load.start()
+        first = self.service.await_backup()
         self.hold("dump", self.service.members())
         self.run_until_held("backup", "create", self.service.name, "--wait")
         self.deployment.kill_controllers()
         self.release()
         self.deployment.start_stopped()
+        until("that backup is complete", lambda: self.service.await_backup() != first)
         backup = self.service.await_backup()
         self.assert_nothing_lost()
 

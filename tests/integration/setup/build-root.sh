@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Installs a Debian system with systemd and PostgreSQL from the mirror that apt uses (or DEBIAN_MIRROR), unless it is cached.
-# Needs root. Prints its directory.
+# Installs a Debian system with systemd, PostgreSQL and Redis from the mirror that apt uses (or DEBIAN_MIRROR), unless it is
+# cached. Needs root. Prints its directory.
 set -euo pipefail
 
 suite=trixie
-packages=systemd-sysv,dbus,procps,iproute2,nftables,adduser,ca-certificates,curl,strace,postgresql
+packages=systemd-sysv,dbus,procps,iproute2,nftables,adduser,ca-certificates,curl,strace,postgresql,redis-server,python3-psycopg2
 
 root=$(dirname "${CARGO_TARGET_DIR:-$HOME/.cache/holdfast/target}")/tools/debian-host-$(cksum <"$0" | cut -d' ' -f1)
 if [ ! -d "$root" ]; then

@@ -134,7 +134,7 @@ class DeployTest(SetupTest):
         self.make_primary(self.one)
         self.one.erase()
         self.prepare(self.one)
-        self.assert_fails(self.one, "holdfast setup --new", "a cluster exists")
+        self.assert_fails(self.one, "holdfast setup --new --no-backups", "a cluster exists")
         self.follow("Replace a lost host")
         self.wait_for_database(["one", "two", "three"])
 

@@ -52,14 +52,14 @@ class HostTest(SetupTest):
         self.wait_healthy(self.two, ["one", "two"])
         self.two.shell("holdfast secret set key --generate; holdfast doctor")
         self.assertEqual(self.two.json("snapshot schedule")["schedules"][0]["interval_ms"], 3_600_000)
-        self.assertIn("archive = true", self.two.shell("cat /etc/holdfast/holdfast.toml"))
+        self.assertTrue(self.two.json("snapshot list")["restorable"]["archiving"])
         self.two.shell("holdfast snapshot create")
 
         # A repetition keeps an edit, needs no valid token, and refuses other settings.
         self.two.shell("echo '# mine' >>/etc/holdfast/agent.env")
         self.two.shell(join)
         self.assertIn("# mine", self.two.shell("cat /etc/holdfast/agent.env"))
-        self.assert_fails(self.two, "holdfast setup --new", "already in a cluster")
+        self.assert_fails(self.two, "holdfast setup --new --no-backups", "already in a cluster")
         self.assert_fails(self.two, f"{join} --zone b", "--zone contradicts")
 
         for calls, number in [(RENAME, 1), ("wait4", 1), ("wait4", 2), ("wait4", 3), (RENAME, 1)]:
@@ -82,12 +82,14 @@ class HostTest(SetupTest):
             self.assertIn(before, [None, machine.shell(FINGERPRINT)])
 
         self.assert_fails(one, "holdfast setup", "add --new")
-        self.assert_fails(one, "runuser -u nobody -- holdfast setup --new", "needs root")
+        self.assert_fails(one, "runuser -u nobody -- holdfast setup --new --no-backups", "needs root")
         one.shell("ip address add 192.168.0.1/24 dev eth0")
-        refuses(one, "holdfast setup --new", r"ambiguous.*--address.*10\.0\.0\.1, 192\.168\.0\.1")
-        refuses(one, "holdfast setup --new --address 10.0.0.9", "not an address of this host")
+        refuses(one, "holdfast setup --new --no-backups", r"ambiguous.*--address.*10\.0\.0\.1, 192\.168\.0\.1")
+        refuses(one, "holdfast setup --new --no-backups --address 10.0.0.9", "not an address of this host")
         new = "holdfast setup --new --address 10.0.0.1"
+        refuses(one, new, "--repository.*--no-backups")
         refuses(one, f"{new} --repository /backups", "must be file:///path")
+        new += " --no-backups"
         one.shell(LISTEN)
         refuses(one, new, "cannot listen on 10.0.0.1:2380.*--port")
         one.shell("pkill perl; echo precious >/var/lib/holdfast/data; echo '# mine' >>/etc/holdfast/lb.env")
@@ -152,7 +154,7 @@ class HostTest(SetupTest):
 
     def test_instances_cannot_read_keys(self) -> None:
         one = self.one.boot()
-        one.shell("holdfast setup --new")
+        one.shell("holdfast setup --new --no-backups")
 
         def run_task(name: str, script: str, lines: str = "") -> str:
             text = f'name = "{name}"\ncommand = {json.dumps(["sh", "-c", script])}\n{lines}\n[task]\n'
@@ -194,17 +196,16 @@ class HostTest(SetupTest):
         keyring = self.one.shell("cat /etc/holdfast/keyring")
         self.one.erase()
 
-        steps = reference_block("systemctl stop").replace("URL", url)
-        edit = f"""sed -i 's|^repository = .*|repository = "{url}"|; s/^archive = .*/archive = true/' """
-        self.two.boot().shell("cat >keyring; holdfast setup --new", keyring)
-        self.two.shell(steps.replace("editor ", edit))
+        restore = f"holdfast setup --restore --repository {url} --keyring keyring"
+        self.two.boot().shell("cat >keyring", keyring)
+        self.assertGreater(self.install_with_interruptions(self.two, restore), 20)
         self.three.boot().shell(self.two.invite())
         self.one.boot().shell(self.two.invite("--name one"))
         self.wait_healthy(self.three, ["one", "two", "three"])
         self.assertIn(digest, self.one.shell("holdfast task run show --wait; holdfast task logs show"))
 
     def test_replaced_host_leaves_its_replacement_alone(self) -> None:
-        self.one.boot().shell("holdfast setup --new")
+        self.one.boot().shell("holdfast setup --new --no-backups")
         for machine in [self.two, self.three]:
             machine.boot().shell(self.one.invite())
         self.wait_healthy(self.one, ["one", "two", "three"])
@@ -219,7 +220,7 @@ class HostTest(SetupTest):
         self.assert_fails(self.four, "holdfast doctor", "no longer has the address")
 
     def test_stopped_controller_is_explained(self) -> None:
-        self.one.boot().shell("holdfast setup --new")
+        self.one.boot().shell("holdfast setup --new --no-backups")
         for machine in [self.two, self.three]:
             machine.boot().shell(self.one.invite())
         self.wait_healthy(self.one, ["one", "two", "three"])
@@ -254,7 +255,7 @@ class HostTest(SetupTest):
         self.assertNotEqual(two.run("systemctl is-active holdfast-lb@web").returncode, 0)
 
     def test_rejected_agent_is_no_success(self) -> None:
-        self.one.boot().shell("holdfast setup --new")
+        self.one.boot().shell("holdfast setup --new --no-backups")
         self.two.boot().shell(self.one.invite("--roles agent"))
         join = self.one.invite("--roles agent --name two")
         self.assert_fails(self.three.boot(), f"timeout 20 {join}", "waiting for the agent")
@@ -265,7 +266,7 @@ class HostTest(SetupTest):
 
     def test_without_systemd_it_prints_the_commands(self) -> None:
         one = self.one.boot(NO_SYSTEMD)
-        commands = one.json("setup --new --zone a --port 12379")["start_commands"]
+        commands = one.json("setup --new --no-backups --zone a --port 12379")["start_commands"]
         self.assertEqual(len(commands), 3)
         one.shell("".join(f"{command} &>>log &\n" for command in commands))
         join = until("setup finishes", lambda: one.json("setup")["join"])["command"]

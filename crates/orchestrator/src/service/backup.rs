@@ -1,28 +1,56 @@
 //! Starts backups, drills and restores, and fits a specification to what the cluster can back up.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
-use machine::outcome::Empty;
+use machine::outcome::{Empty, RefusalKind};
 use node::ServerError;
 use proto::v1;
-use service_machine::backup::STREAMS_BACKUPS;
-use service_machine::command::StartBackup;
+use service_machine::backup::{SCHEDULED, STREAMS_BACKUPS};
+use service_machine::command::{Cancel, StartBackup};
 use service_machine::{Change, Spec};
 
-use super::{Service, allocated, operation, view};
+use super::{Service, allocated, operation, refused, view};
 use crate::BackupCatalog;
 use crate::reconciler::lost_data;
 use crate::reconciler::wire::transcode;
 
+/// How often, and at what interval, a requested backup checks that the scheduled one has been cancelled.
+const CANCEL_CHECKS: u32 = 80;
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 impl Service {
-    /// Starts a backup of a service, or returns the one in progress.
+    /// Starts a backup of a service, or returns the requested one that is in progress. A scheduled one is cancelled, because it
+    /// may lack what the caller has just written.
     pub fn start_backup(
         &self,
         namespace: String,
         name: String,
     ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        self.start_operation(namespace, name, Change::StartBackup(StartBackup::default()))
+        let service = self.clone();
+        Box::pin(async move {
+            for _ in 0..CANCEL_CHECKS {
+                let change = Change::StartBackup(StartBackup::default());
+                let started = service.start_operation(&namespace, &name, change).await?;
+                let state = started.state();
+                if state == v1::OperationState::OperationRunning && started.data != SCHEDULED {
+                    return Ok(started);
+                }
+                if state == v1::OperationState::OperationRunning {
+                    let space = service.space(&namespace, &name).await?;
+                    let cancel = Change::Cancel(Cancel { operation: started.id });
+                    match service.write(&space, cancel).await {
+                        // It may have ended meanwhile.
+                        Ok(_) | Err(ServerError::Refused(_)) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                tokio::time::sleep(CANCEL_CHECK_INTERVAL).await;
+            }
+            let text = format!("the previous backup of {name} is still being cancelled; try again");
+            Err(refused(RefusalKind::Stale, text))
+        })
     }
 
     /// Starts a restore drill of a service, or returns the one in progress.
@@ -31,25 +59,23 @@ impl Service {
         namespace: String,
         name: String,
     ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        self.start_operation(namespace, name, Change::StartDrill(Empty {}))
+        let service = self.clone();
+        Box::pin(async move { service.start_operation(&namespace, &name, Change::StartDrill(Empty {})).await })
     }
 
-    fn start_operation(
+    async fn start_operation(
         &self,
-        namespace: String,
-        name: String,
+        namespace: &str,
+        name: &str,
         change: Change,
-    ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
-        let service = self.clone();
-        Box::pin(async move {
-            let space = service.space(&namespace, &name).await?;
-            let desired = view::read_desired(&service.core, &space).await?;
-            if desired.is_some_and(|(_, spec)| transcode::<_, Spec>(&spec).has_plain_volumes()) {
-                service.require_streams("a backup of volumes")?;
-            }
-            let started = service.write(&space, change).await?;
-            operation::get(&service, &namespace, &name, allocated(&started)).await
-        })
+    ) -> Result<v1::Operation, ServerError> {
+        let space = self.space(namespace, name).await?;
+        let desired = view::read_desired(&self.core, &space).await?;
+        if desired.is_some_and(|(_, spec)| transcode::<_, Spec>(&spec).has_plain_volumes()) {
+            self.require_streams("a backup of volumes")?;
+        }
+        let started = self.write(&space, change).await?;
+        operation::get(self, namespace, name, allocated(&started)).await
     }
 
     /// Replaces the data of a service by one of its backups.

@@ -224,7 +224,7 @@ async fn migrate_in_and_out(release: Release) -> Result<()> {
     let cli = Cli::new(&endpoint)?;
     let data = cluster.nodes[first].data.display();
     let created = cli.json(&format!(
-        "restore --from {shown}/in.db --data-dir {data} --partitions 2"
+        "restore --from {shown}/in.db --data-dir {data} --partitions 2 --keep-revisions"
     ))?;
     assert!(
         created["imported"]["keys"] == 245 && created["imported"]["leases"] == 2,
@@ -234,12 +234,12 @@ async fn migrate_in_and_out(release: Release) -> Result<()> {
     cluster.wait_ready(1).await?;
     assert_same("a new cluster", &expected, &contents(&endpoint, "default").await?);
     cli.check(
-        &format!("restore --from {shown}/in.db --as copy"),
+        &format!("restore --from {shown}/in.db --as copy --keep-revisions"),
         0,
         &["245 keys and 2 leases"],
     )?;
     assert_same("a namespace", &expected, &contents(&endpoint, "copy").await?);
-    let bare = format!("restore --from {shown}/source/member/snap/db --as bare");
+    let bare = format!("restore --from {shown}/source/member/snap/db --as bare --keep-revisions");
     cli.check(&bare, 1, &["has no checksum", "--skip-hash-check"])?;
     cli.check(
         &format!("{bare} --skip-hash-check"),
@@ -324,7 +324,7 @@ async fn every_node_saves_one_point_in_time() -> Result<()> {
         let write = async || Ok(client.put("later", namespace, None).await.map(drop)?);
         let (file, revision) = save(&cluster.nodes[position].client, "default", write).await?;
         std::fs::write(&path, file)?;
-        let done = cli.json(&format!("restore --from {} --as {namespace}", path.display()))?;
+        let done = cli.json(&format!("restore --from {} --as {namespace} --keep-revisions", path.display()))?;
         assert_eq!(done["imported"]["revision"], revision);
         assert_same(
             namespace,
@@ -335,7 +335,7 @@ async fn every_node_saves_one_point_in_time() -> Result<()> {
     let (copy, _) = save(&cluster.nodes[3].client, "first", async || Ok(())).await?;
     std::fs::write(&path, copy)?;
     let done = cli.json(&format!(
-        "restore --from {} --as bumped --bump-revision",
+        "restore --from {} --as bumped",
         path.display()
     ))?;
     assert!(

@@ -8,6 +8,9 @@ use crate::args::timestamp;
 use crate::failure::{Failure, Result};
 use crate::output::date;
 
+/// How long after a commit the built-in recipes have archived it, with a margin.
+const ARCHIVE_DELAY_MS: u64 = 90_000;
+
 /// Parses the value of `--time`.
 pub fn parse(text: &str) -> std::result::Result<u64, String> {
     if text == "latest" {
@@ -46,14 +49,24 @@ pub fn has_archive(backup: &v1::Backup) -> bool {
     backup.parts.iter().any(|part| !part.archive_from.is_empty())
 }
 
+/// The time up to which every part's archive continues a backup.
+fn archive_end_ms(backup: &v1::Backup) -> Option<u64> {
+    let archived = backup.parts.iter().filter(|part| !part.archive_from.is_empty());
+    archived
+        .map(|part| part.archive_end_wall_ms.max(backup.finished_wall_ms))
+        .min()
+}
+
+/// Whether `wall_ms` has passed so recently that the log of that time may still be on its way to the archive.
+pub fn is_being_archived(backup: &v1::Backup, wall_ms: u64, now_ms: u64) -> bool {
+    archive_end_ms(backup).is_some_and(|end_ms| end_ms < wall_ms)
+        && now_ms.checked_sub(wall_ms).is_some_and(|age_ms| age_ms < ARCHIVE_DELAY_MS)
+}
+
 /// Checks that a backup and its archive span `wall_ms`, unless that is 0.
 pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
     let name = &backup.name;
-    let archived = backup.parts.iter().filter(|part| !part.archive_from.is_empty());
-    let end_ms = archived
-        .map(|part| part.archive_end_wall_ms.max(backup.finished_wall_ms))
-        .min();
-    match end_ms {
+    match archive_end_ms(backup) {
         _ if wall_ms == 0 || wall_ms == END_OF_ARCHIVE => Ok(()),
         None => Err(
             Failure::failed(format!("backup {name} was taken without `archive`"))
@@ -69,7 +82,7 @@ pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
         Some(end_ms) if wall_ms > end_ms => {
             let text = format!("the archive of backup {name} ends at {}", date(end_ms));
             Err(Failure::failed(text)
-                .with_hint("times are in UTC; wait a minute for more of it, or use --time latest"))
+                .with_hint("times are in UTC; --time latest restores all that it has"))
         }
         Some(_) => Ok(()),
     }

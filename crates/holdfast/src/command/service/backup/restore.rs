@@ -3,6 +3,7 @@
 use super::super::change::Wait;
 use super::super::display::missing;
 use super::{LIST_HINT, Session, confirm, in_place, point_in_time};
+use crate::command::now_ms;
 use crate::failure::{Failure, Result};
 use crate::output::{count, date};
 use crate::progress::service::Goal;
@@ -11,6 +12,10 @@ use serde::Serialize;
 use service_machine::workload::END_OF_ARCHIVE;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Interval between reads of the end of an archive.
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -121,7 +126,14 @@ async fn choose(session: &Session, args: &Args) -> Result<(v1::Backup, u64)> {
     } else {
         args.backup.clone()
     };
-    let backup = complete_backup(session, &name, wall_ms).await?;
+    let mut backup = complete_backup(session, &name, wall_ms).await?;
+    if point_in_time::is_being_archived(&backup, wall_ms, now_ms()) {
+        eprintln!("waiting until the log of that time is archived");
+    }
+    while point_in_time::is_being_archived(&backup, wall_ms, now_ms()) {
+        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
+        backup = complete_backup(session, &name, wall_ms).await?;
+    }
     let has_archive = point_in_time::has_archive(&backup);
     if names_service && !has_archive {
         eprintln!("the closest backup is from {} UTC", date(backup.started_wall_ms));

@@ -1,0 +1,163 @@
+"""What a repository protects when nothing else is set: every recipe and plain volumes, also under kills."""
+
+from __future__ import annotations
+
+import random
+import signal
+import time
+
+from tests.compat.harness import until
+from tests.integration.databases import DATABASES
+from tests.integration.recipes.administration import utc
+from tests.integration.recipes.deployment import RecipeTest, Service, built_in
+
+FILES = 'name = "files"\ncommand = ["sh", "-c", "ls >>starts; exec sleep 86400"]\nvolume = {}\n'
+
+
+class BackupCase(RecipeTest):
+    def coverage(self, name):
+        return self.sandbox.json("service", "describe", name)["coverage"]
+
+    def backups(self, name):
+        listed = self.sandbox.json("service", "backup", "list", name)["backups"]
+        return [backup for backup in listed if backup["complete"]]
+
+    def await_covered(self, name):
+        until(f"{name} is covered", lambda: self.coverage(name)["gap"] == "")
+
+    def restore(self, *arguments):
+        self.sandbox.output("service", "backup", "restore", *arguments, "--yes", "--wait")
+
+
+class DatabaseTest(BackupCase):
+    def start(self, recipe, *lines):
+        self.deploy(3)
+        self.kind = DATABASES[recipe]
+        self.service = Service(self.deployment, "first", built_in(recipe, *lines)).start()
+        self.await_covered("first")
+        self.call(lambda database: database.create())
+
+    def call(self, action):
+        def attempt():
+            with self.kind(self.service.address()) as database:
+                return (action(database),)
+
+        return until("the database responds", attempt)[0]
+
+    def write(self, *values):
+        for value in values:
+            self.call(lambda database, value=value: database.write(value))
+
+    def assert_restores(self, values, *arguments):
+        self.restore(*arguments)
+        self.service.settle()
+        self.assertEqual(self.call(lambda database: database.values()), values)
+
+    def check_restores_in_place(self):
+        self.write(1, 2)
+        self.service.command("switchover")
+        self.service.settle()
+        self.write(3)
+        second = int(time.time()) + 1
+        until("that second has ended", lambda: time.time() > second + 1)
+        self.write(4)
+        self.assert_restores({1, 2, 3}, "first", "--time", utc(second))
+        volumes = self.sandbox.json("volume", "list", "first")["volumes"]
+        self.assertEqual(len(volumes), 6, volumes)
+        # The log that was abandoned is never replayed again.
+        self.write(5)
+        self.await_covered("first")
+        self.write(6)
+        self.assert_restores({1, 2, 3, 5, 6}, "first")
+
+    def test_postgres_is_restored_in_place_to_a_time_and_to_the_latest(self):
+        self.start("postgres", f'bin = "{self.require("postgres").parent}"')
+        self.check_restores_in_place()
+
+    def test_mariadb_is_restored_in_place_to_a_time_and_to_the_latest(self):
+        self.require("mariadb-backup", "databases")
+        self.start("mariadb")
+        self.check_restores_in_place()
+
+    def test_redis_is_restored_in_place_to_its_latest_backup(self):
+        self.require("redis-server", "redis")
+        self.start("redis")
+        self.write(1, 2)
+        self.service.await_replication()
+        self.sandbox.output("service", "backup", "create", "first", "--wait")
+        self.write(3)
+        self.assert_restores({1, 2}, "first", "--time", "latest")
+
+
+class VolumeTest(BackupCase):
+    def start(self, text=FILES):
+        self.deploy(1)
+        self.sandbox.output("service", "apply", self.sandbox.write("files.toml", text), "--wait")
+        self.await_covered("files")
+
+    def data(self):
+        """The directory of the newest instance."""
+        homes = self.sandbox.instances_dir("host-1").glob("*-*/data")
+        return max(homes, key=lambda data: int(data.parent.name.split("-")[1]))
+
+    def test_files_come_back_and_an_unchanged_one_is_not_uploaded_again(self):
+        self.start()
+        old, content = self.data(), random.randbytes(24 << 20)
+        (old / "a directory").mkdir(mode=0o750)
+        (old / "a directory/büro.bin").write_bytes(content)
+        (old / "link").symlink_to("/nowhere")
+        for _ in range(2):
+            self.sandbox.output("service", "backup", "create", "files", "--wait")
+        full, again = (backup["uploaded_bytes"] for backup in self.backups("files")[-2:])
+        self.assertGreater(full, len(content))
+        self.assertLess(again, len(content) / 5)
+        (old / "later").touch()
+
+        self.restore("files")
+        new = self.data()
+        self.assertNotEqual(new, old)
+        self.assertEqual((new / "a directory/büro.bin").read_bytes(), content)
+        self.assertEqual((new / "a directory").stat().st_mode & 0o777, 0o750)
+        self.assertEqual(str((new / "link").readlink()), "/nowhere")
+        self.assertEqual([(data / "later").exists() for data in (old, new)], [True, False])
+        self.assertIn("default/files", self.sandbox.output("status"))
+
+    def test_damaged_backup_starts_no_instance(self):
+        self.start()
+        (self.data() / "file").write_bytes(random.randbytes(1 << 20))
+        self.sandbox.output("service", "backup", "create", "files", "--wait")
+        chunks = (path for path in self.deployment.dir.glob("repository/backups/**/*") if path.is_file())
+        largest = max(chunks, key=lambda path: path.stat().st_size)
+        largest.write_bytes(largest.read_bytes()[:-1000] + bytes(1000))
+        self.sandbox.output("service", "backup", "restore", "files", "--yes")
+        until("the damage is reported", lambda: "load" in self.sandbox.output("service", "describe", "files"))
+        instances = self.sandbox.json("instance", "list", "files")["instances"]
+        self.assertNotIn("ready", [instance["state"] for instance in instances])
+
+    def test_every_listed_backup_restores_after_kills_during_backups_and_collections(self):
+        self.start(f"{FILES}backup = {{ keep = 3 }}\n")
+        seed = random.randrange(1 << 32)
+        print(f"seed {seed}")
+        generator, contents = random.Random(seed), {}
+        blocks = [generator.randbytes(2 << 20) for _ in range(8)]
+        for _ in range(10):
+            # Blocks leave and return, so that a backup reuses chunks that a collection would remove.
+            content = b"".join(generator.sample(blocks, 4))
+            (self.data() / "file").write_bytes(content)
+            before = {backup["name"] for backup in self.backups("files")}
+            self.sandbox.output("service", "backup", "create", "files")
+            time.sleep(generator.uniform(0, 2))
+            generator.choice([*self.sandbox.controllers, self.sandbox.hosts["host-1"]]).stop(signal.SIGKILL)
+            self.deployment.start_stopped()
+            until(
+                "a backup is complete",
+                lambda: self.sandbox.output("service", "backup", "create", "files", "--wait"),
+            )
+            contents |= {it["name"]: content for it in self.backups("files") if it["name"] not in before}
+        listed = [backup["name"] for backup in self.backups("files")]
+        self.assertTrue(listed)
+        for number, name in enumerate(listed):
+            self.sandbox.output("service", "backup", "restore", name, f"--name=copy-{number}", "--wait")
+            homes = self.sandbox.instances_dir("host-1").glob("*-*/data/file")
+            newest = max(homes, key=lambda file: int(file.parents[1].name.split("-")[0]))
+            self.assertTrue(newest.read_bytes() == contents[name], name)
