@@ -48,16 +48,19 @@ rotate_log() {
 begin_archive() { [ -e archived ] || tail -n 1 db/bin.index | awk -F . '{ print $NF - 1 }' >archived; }
 
 # Moves the logs to the spool: the `closed` ones, or after a clean stop `all`.
-archive_logs() (
+archive_logs() { (spool_logs "$1") 9>archive.lock; }
+
+spool_logs() {
     flock 9
     read -r spool <"$HOLDFAST_FILES/spool"
     [ -n "$spool" ] && [ -s term ] && [ -s archived ] && [ ! -e incomplete ] || exit 0
-    [ "$1" = all ] && open='' || open='$d'
+    [ "$1" = all ] && open='' || open="\$d"
+    # shellcheck disable=SC2013 # The words are numbers.
     for number in $(sed "$open" db/bin.index | awk -F . -v done="$(cat archived)" '$NF + 0 > done + 0 { print $NF }'); do
         put_in_spool "db/bin.$number" || exit
         echo "$number" >archived
     done
-) 9>archive.lock
+}
 
 put_in_spool() {
     range=$({ mariadb-binlog --no-defaults --skip-gtid-strict-mode --base64-output=decode-rows "$1" || echo failed; } | awk '
@@ -79,7 +82,13 @@ put_in_spool() {
 
 # Runs mariadb-backup, which reports every file.
 backup_program() {
-    mariadb-backup --no-defaults "$@" 2>backup.log || fail "$(grep -i -m 3 -e error -e fail backup.log || tail -n 3 backup.log)"
+    sh -c 'echo $$ >backup.pid; exec mariadb-backup --no-defaults "$@"' sh "$@" 2>backup.log ||
+        fail "$(grep -i -m 3 -e error -e fail backup.log || tail -n 3 backup.log)"
+}
+
+# A backup holds a lock on commits at its end, for as long as the repository takes.
+stop_backup() {
+    [ -s backup.pid ] && read -r pid <backup.pid && grep -qx mariadb-backup "/proc/$pid/comm" && kill "$pid"
 }
 
 # A backup is an xbstream of the server's files.
@@ -165,13 +174,16 @@ END
             release_archived "$piece"
         done | gzip -dc >replayed.bin
         sql 'reset master'
-        TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode --start-position="0-1-$applied" --stop-position="0-1-$stop" "$@" replayed.bin |
-            client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
+        {
+            TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode --start-position="0-1-$applied" --stop-position="0-1-$stop" \
+                "$@" replayed.bin && rm replayed.bin
+        } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
+        [ ! -e replayed.bin ] || fail "cannot read $name"
         applied=$(sequence_number "$(sql 'select @@gtid_binlog_pos')")
         [ "$applied" != "$stop" ] || continue
         [ "$HOLDFAST_RESTORE_TO" != latest ] || fail "the replay of $name has ended before transaction $stop"
         break
     done
     sql "set global max_allowed_packet = $packet_limit"
-    rm -rf replayed.bin requested
+    rm -rf requested
 }

@@ -297,10 +297,11 @@ blocked_query() {
 # Until the hook ends, disconnects the clients of a read-only server whenever replication or the hook waits for a lock.
 keep_unblocked() {
     [ -z "${unblocker:-}" ] || return 0
-    # The second condition finds a backup's dump, which holds locks too.
+    # The second condition finds a copy's dump, which holds locks too.
     while sleep 0.5 && kill -0 $$; do
-        [ "$(sql "$(blocked_query)")" != 1 ] ||
-            disconnect "$IS_CLIENT or info like 'SELECT /*!40001 SQL_NO_CACHE */%'" || true
+        [ "$(sql "$(blocked_query)")" = 1 ] || continue
+        disconnect "$IS_CLIENT or info like 'SELECT /*!40001 SQL_NO_CACHE */%'" || true
+        stop_backup || true
     done >/dev/null 2>&1 &
     unblocker=$!
     trap 'kill $unblocker 2>/dev/null' EXIT

@@ -59,6 +59,7 @@ dump() {
     tablespaces=$(list_tablespaces "$LOCAL")
     [ -z "$tablespaces" ] || { dump_with_tablespaces; return; }
     # The WAL comes last in the stream. The session's slot keeps it until then.
+    # shellcheck disable=SC2016 # The shell of psql expands it.
     psql -XAtq -v ON_ERROR_STOP=1 -o /dev/null -d "$LOCAL $SESSION replication=database" \
         -c "select pg_create_physical_replication_slot('holdfast_backup_$$', true, true)" -c '\! sh "$HOLDFAST_FILES/run.sh" stream_base'
     rm dumped 2>/dev/null
@@ -99,6 +100,7 @@ load() {
     [ ! -e pgdata.new/base.tar.gz ] || unpack_members
     chmod 700 pgdata.new
     for directory in pgdata.new/pg_tblspc/*; do
+        # shellcheck disable=SC2015 # Either failure is meant.
         [ -d "$directory" ] && [ ! -L "$directory" ] || continue
         location=$(tablespace_directory "${directory##*/}" "")
         mkdir -p "${location%/*}"
@@ -184,6 +186,7 @@ read_wal() {
 
 # The server's restore_command: NAME PATH. The next segments are fetched while it replays this one.
 restore_wal() {
+    # shellcheck disable=SC2013 # The names have no spaces.
     case $1 in *.history) ;; *) for next in $(grep -A 3 "^$1 " wal/.names | cut -d ' ' -f 2); do request_archived "$next"; done ;; esac
     read_wal "$1" >"pgdata.new/$2" || { rm -f "pgdata.new/$2"; exit 1; }
     echo "$1" >>wal/.restored
@@ -239,6 +242,7 @@ recover() {
         touch pgdata.new/recovery.signal
         chmod 500 pgdata.new/pg_tblspc
         # shellcheck disable=SC2046 # one word per option
+        # shellcheck disable=SC2016 # The server's shell expands it.
         echo 'update pg_catalog.pg_subscription set subenabled = false' | postgres --single -D pgdata.new -c config_file="$HOLDFAST_DATA/config/postgresql.conf" \
             $(echo "$limits" | limit_options) -c hot_standby=off -c archive_mode=off -c lc_messages=C -c log_min_messages=log \
             -c log_error_verbosity=default -c synchronous_commit=local -c default_transaction_read_only=off -c exit_on_error=on \

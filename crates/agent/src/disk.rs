@@ -58,6 +58,11 @@ pub fn is_full_error(error: &io::Error) -> bool {
     )
 }
 
+/// The part of a disk that no instance may fill: a tenth, up to 2 GiB.
+pub fn reserve_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 10).min(2 << 30)
+}
+
 /// The bytes that any user can still write to the file system that has or will have `path`, and its size.
 pub fn space(path: &Path) -> Option<(u64, u64)> {
     let disk = path.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;

@@ -51,10 +51,13 @@ fn next_backup_ms(snapshot: Snapshot<'_>, every_ms: u64) -> u64 {
     }
 }
 
-/// The last time at which earlier backups stopped being a base for the present: a restore, a new archive or other shards.
+/// The last time at which earlier backups stopped being a base for the present: a restore, a new archive, other shards or volumes.
 fn uncovered_since_ms(snapshot: Snapshot<'_>) -> u64 {
     let Snapshot { all, spec, .. } = snapshot;
-    let layout = |spec: &service_machine::Spec| (spec.archive_retention_ms().is_some(), spec.shard_count());
+    let layout = |spec: &service_machine::Spec| {
+        let volumes = spec.has_plain_volumes().then_some(spec.scaling.min);
+        (spec.archive_retention_ms().is_some(), spec.shard_count(), volumes)
+    };
     let versions = all
         .versions
         .iter()
@@ -91,7 +94,8 @@ pub(crate) fn advance_volumes(
 ) -> Option<Operation> {
     let all = snapshot.all;
     let Some(backup) = all.open_backup() else {
-        if snapshot.desired() == Desired::Running && all.volumes_to_back_up().next().is_some() {
+        let has_volumes = all.volumes_to_back_up().next().is_some() && !all.is_loading_volumes();
+        if snapshot.desired() == Desired::Running && has_volumes {
             schedule(snapshot, plan);
         }
         return None;
@@ -127,6 +131,9 @@ fn volume_progress(
     let total = snapshot.all.volumes_to_back_up().count();
     if snapshot.desired() != Desired::Running || total == 0 {
         return Err("the service has no running instance with a volume".to_owned());
+    }
+    if snapshot.all.is_loading_volumes() {
+        return Err("a volume is still being restored".to_owned());
     }
     let mut done = 0;
     for instance in snapshot.all.volumes_to_back_up() {

@@ -25,3 +25,6 @@ pub mod election {
 }
 /// The encoded descriptors of etcd's lock and election services, for gRPC reflection.
 pub const CONCURRENCY_DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("concurrency");
+
+/// The `ArchiveFile.name` that stands for the files that an agent has discarded. It is not stored, and starts a backup.
+pub const ARCHIVE_GAP: &str = "holdfast.gap";

@@ -26,9 +26,10 @@ pub struct Restore {
     /// The first instance that was created for it. That id also names the new generation of the service's archive.
     #[prost(uint64, tag = "4")]
     pub first_instance: u64,
-    /// Without components, the number of instances from that one on that load their volumes.
-    #[prost(uint32, tag = "5")]
-    pub volumes: u32,
+    /// Without components, the ordinals whose volumes are not loaded yet. Each stays until an instance of it has run, so that
+    /// the replacement of one that was still loading loads too.
+    #[prost(uint32, repeated, tag = "5")]
+    pub ordinals: Vec<u32>,
     /// The components whose groups load it.
     #[prost(string, repeated, tag = "6")]
     pub components: Vec<String>,
@@ -100,8 +101,14 @@ impl ServiceRecords {
     /// The restore that has to fill an instance's volume before its first start.
     pub fn volume_to_load(&self, instance: &Instance) -> Option<&Restore> {
         let restore = self.service.restore.as_ref()?;
-        let loading = restore.first_instance..restore.first_instance + u64::from(restore.volumes);
-        (loading.contains(&instance.id) && !instance.has_run).then_some(restore)
+        let is_loading = restore.ordinals.contains(&instance.ordinal) && !instance.has_run;
+        is_loading.then_some(restore)
+    }
+
+    /// Whether an instance is still loading its volume, which a backup would lack.
+    pub fn is_loading_volumes(&self) -> bool {
+        let mut instances = self.instances.iter();
+        instances.any(|instance| instance.holds_ordinal() && self.volume_to_load(instance).is_some())
     }
 
     /// The instances whose volumes are the parts of a backup, in a service without components.

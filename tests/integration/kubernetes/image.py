@@ -25,7 +25,12 @@ MARIADB_PROGRAMS = (
     "mariadb mariadb-admin mariadb-backup mariadb-binlog mariadb-check mariadb-dump mariadb-install-db"
     " mariadb-upgrade"
 )
-MARIADB_OTHERS = ["/usr/bin/mbstream", "/usr/bin/my_print_defaults", "/usr/bin/resolveip", "/usr/sbin/mariadbd"]
+MARIADB_OTHERS = [
+    "/usr/bin/mbstream",
+    "/usr/bin/my_print_defaults",
+    "/usr/bin/resolveip",
+    "/usr/sbin/mariadbd",
+]
 # Like `pause`, it collects orphans and ends on SIGTERM.
 SANDBOX = "trap exit TERM; sleep infinity & wait"
 PROGRAMS = [*SHELL_TOOLS.split(), "busybox", "redis-server", "redis-cli", "nutcracker"]

@@ -1,4 +1,4 @@
-"""With the chart's defaults, no row or password of a database, and no call of an entity, is sent in plaintext."""
+"""With the chart's defaults, no row, password or call of an entity crosses the network in plaintext."""
 
 from __future__ import annotations
 
@@ -66,7 +66,9 @@ class EncryptionTest(InstalledTest):
             "secrets": {"HOLDFAST_TOKEN": "token", "CA": "ca"},
             "entities": {},
         }
-        until("it is admitted", lambda: checked(self.installed.attempt("shop", "counter", {"service": service})))
+        until(
+            "it is admitted", lambda: checked(self.installed.attempt("shop", "counter", {"service": service}))
+        )
         self.installed.await_reason("shop", "counter", "Ready")
         for number in range(16):
             call = ["entity", "call", "shop/counter", f"counter/{ROW}-{number}", "add", number]

@@ -154,9 +154,7 @@ class Imports(OperationsTest):
         seen = 0
         for _ in range(2):
             self.abandon()
-            self.output(
-                "restore", "--from", "etcd.db", "--data-dir", "node-1", "--partitions", 1
-            )
+            self.output("restore", "--from", "etcd.db", "--data-dir", "node-1", "--partitions", 1)
             self.start_again()
             self.assertGreater(self.put("first"), seen)
             seen = self.put("last")

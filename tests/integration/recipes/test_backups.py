@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import shutil
 import signal
 import time
 
-from tests.compat.harness import until
+from tests.compat.harness import output, run, skip, until
 from tests.integration.databases import DATABASES
 from tests.integration.recipes.administration import utc
-from tests.integration.recipes.deployment import RecipeTest, Service, built_in
+from tests.integration.recipes.deployment import RecipeTest, Service, built_in, edit
 
 FILES = 'name = "files"\ncommand = ["sh", "-c", "ls >>starts; exec sleep 86400"]\nvolume = {}\n'
 
@@ -25,6 +26,15 @@ class BackupCase(RecipeTest):
     def await_covered(self, name):
         until(f"{name} is covered", lambda: self.coverage(name)["gap"] == "")
 
+    def limit_disk(self, size):
+        """Starts the first host on a file system of its own."""
+        disk = self.deployment.dir / "host-1"
+        disk.mkdir()
+        if run("mount", "-t", "tmpfs", "-o", f"size={size},mode=755", "tmpfs", disk).returncode != 0:
+            skip("machine", self.id(), "needs to mount a file system")
+        self.addCleanup(output, "umount", "--lazy", disk)
+        self.deployment.start_agent("host-1")
+
     def restore(self, *arguments):
         self.sandbox.output("service", "backup", "restore", *arguments, "--yes", "--wait")
 
@@ -36,6 +46,9 @@ class DatabaseTest(BackupCase):
         self.service = Service(self.deployment, "first", built_in(recipe, *lines)).start()
         self.await_covered("first")
         self.call(lambda database: database.create())
+
+    def programs(self):
+        return [f'bin = "{self.require("postgres").parent}"']
 
     def call(self, action):
         def attempt():
@@ -71,13 +84,46 @@ class DatabaseTest(BackupCase):
         self.assert_restores({1, 2, 3, 5, 6}, "first")
 
     def test_postgres_is_restored_in_place_to_a_time_and_to_the_latest(self):
-        self.start("postgres", f'bin = "{self.require("postgres").parent}"')
+        self.start("postgres", *self.programs())
         self.check_restores_in_place()
 
     def test_mariadb_is_restored_in_place_to_a_time_and_to_the_latest(self):
         self.require("mariadb-backup", "databases")
         self.start("mariadb")
         self.check_restores_in_place()
+
+    def test_failing_repository_stops_no_database_and_a_backup_closes_the_gap(self):
+        self.deploy(0)
+        self.limit_disk("1G")
+        alone = edit(
+            built_in("postgres", "roles.acks = 0", *self.programs()), "instances = 3", "instances = 1"
+        )
+        self.kind, self.service = DATABASES["postgres"], Service(self.deployment, "first", alone).start()
+        self.await_covered("first")
+        self.call(lambda database: database.create())
+        before, repository = self.backups("first"), self.deployment.dir / "repository"
+        repository.rename(repository.with_name("away"))
+        repository.touch()
+        # Leaves a little more than the reserve.
+        disk = self.deployment.dir / "host-1"
+        output("fallocate", "--length", shutil.disk_usage(disk).free - (150 << 20), disk / "filler")
+        values, incarnation = set(), self.service.primary().incarnation
+
+        def write_segment():
+            values.add(len(values))
+            self.write(max(values))
+            self.call(lambda database: database.query("select pg_switch_wal(); checkpoint"))
+            return True
+
+        until("the backlog is discarded", lambda: write_segment() and list(disk.glob("**/.gap")))
+        self.assertIn("default/first", " ".join(self.sandbox.json("status")["problems"]))
+        self.assertEqual(self.service.primary().incarnation, incarnation)
+        (disk / "filler").unlink()
+        repository.unlink()
+        repository.with_name("away").rename(repository)
+        until("a backup has followed", lambda: len(self.backups("first")) > len(before))
+        write_segment()
+        self.assert_restores(values, "first")
 
     def test_redis_is_restored_in_place_to_its_latest_backup(self):
         self.require("redis-server", "redis")
@@ -121,6 +167,26 @@ class VolumeTest(BackupCase):
         self.assertEqual(str((new / "link").readlink()), "/nowhere")
         self.assertEqual([(data / "later").exists() for data in (old, new)], [True, False])
         self.assertIn("default/files", self.sandbox.output("status"))
+
+    def test_instance_that_fills_the_disk_is_stopped_until_the_reserve_is_free(self):
+        self.deploy(0)
+        self.limit_disk("200M")
+        script = "while [ ! -e full ]; do head -c 100K /dev/zero >>big; sleep 0.2; done; exec sleep 86400"
+        text = f'name = "files"\ncommand = ["sh", "-c", "{script}"]\nvolume = {{}}\nbackup = false\n'
+        self.sandbox.output("service", "apply", self.sandbox.write("files.toml", text), "--wait")
+        disk = self.deployment.dir / "host-1"
+        output("fallocate", "--length", shutil.disk_usage(disk).free - (21 << 20), disk / "filler")
+        until(
+            "it is stopped",
+            lambda: "filling the host's disk" in self.sandbox.output("service", "describe", "files"),
+        )
+        self.assertGreater(shutil.disk_usage(disk).free, 2 << 20)
+        (self.data() / "full").touch()
+        (disk / "filler").unlink()
+        until(
+            "it runs",
+            lambda: self.sandbox.json("instance", "list", "files")["instances"][0]["state"] == "ready",
+        )
 
     def test_damaged_backup_starts_no_instance(self):
         self.start()

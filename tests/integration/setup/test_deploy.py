@@ -41,6 +41,7 @@ class DeployTest(SetupTest):
         self.assertTrue(steps)
         for name, command, expected in zip(steps[::3], steps[1::3], steps[2::3], strict=True):
             script = f"exec 2>&1; [ ! -e variables ] || . ./variables; {command}; export -p >variables"
+            script = script.replace("--repository s3://bucket/holdfast", "--no-backups")
             printed = self.machines[name].shell(script.replace("TOKEN", self.token))
             for self.token in re.findall(r"hfj_\S+", printed):
                 printed = printed.replace(self.token, "TOKEN")

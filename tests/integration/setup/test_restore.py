@@ -10,32 +10,35 @@ import time
 from tests.compat.harness import require, spawn, until
 from tests.integration.setup.machines import HERE, ROOT, SetupTest
 
-S3 = "export AWS_ENDPOINT=http://10.0.0.254:9000 AWS_REGION=us-east-1 AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=key"
+S3 = (
+    "export AWS_ENDPOINT=http://10.0.0.254:9000 AWS_REGION=us-east-1"
+    " AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=key"
+)
 REPOSITORY = "--repository s3://backups/shop"
 SHOP = """
 command: [python3, /srv/shared/shop.py, %s]
 environment: { PGHOST: 127.0.0.1, PGUSER: shop }
 secrets: { PGPASSWORD: shop-password }
 """
-SERVICES = f"""
+SERVICES = """
 name: db
 generate_secrets: [postgres-password, shop-password]
 components:
   postgres:
     recipe: postgres
     password: postgres-password
-    users: {{ shop: shop-password }}
-    databases: {{ shop: shop }}
+    users: { shop: shop-password }
+    databases: { shop: shop }
 ---
 name: cache
-components: {{ redis: {{ recipe: redis, password: redis-password }} }}
+components: { redis: { recipe: redis, password: redis-password } }
 ---
 name: uploads
 command: [python3, /srv/shared/uploads.py]
-volume: {{}}
-ports: {{ http: 0 }}
-readiness: {{ http: / }}
-traffic: {{ listen: ["127.0.0.1:8081"] }}
+volume: {}
+ports: { http: 0 }
+readiness: { http: / }
+traffic: { listen: ["127.0.0.1:8081"] }
 """
 APPLICATION = f"""
 name: migrate{SHOP % "migrate"}task: {{}}
@@ -52,7 +55,8 @@ task: {{}}
 """
 WRITER = """
     for ((id = 1; ; id++)); do
-        curl -fsm 20 -o /dev/null -X PUT 127.0.0.1:8080/orders/$id && echo $id $(date +%s) >>/srv/shared/acknowledged
+        curl -fsm 20 -o /dev/null -X PUT 127.0.0.1:8080/orders/$id &&
+            echo $id $(date +%s) >>/srv/shared/acknowledged
         sleep 0.2
     done
 """
@@ -112,9 +116,13 @@ class RestoreTest(SetupTest):
         printed = self.create_cluster(f"holdfast setup --restore {REPOSITORY} --keyring keyring", keyring)
         for name in covered:
             self.assertIn(name, printed)
-        until("the shop serves", lambda: self.three.shell("curl -fsm 5 -X PUT 127.0.0.1:8080/orders/new"), 300)
+        until(
+            "the shop serves", lambda: self.three.shell("curl -fsm 5 -X PUT 127.0.0.1:8080/orders/new"), 300
+        )
         print(f"{time.monotonic() - started:.0f} s until the first order", file=sys.stderr)
-        photo = until("uploads serves", lambda: self.two.shell("curl -fso photo 127.0.0.1:8081/photo; md5sum <photo"))
+        photo = until(
+            "uploads serves", lambda: self.two.shell("curl -fso photo 127.0.0.1:8081/photo; md5sum <photo")
+        )
         self.assertEqual(photo, digest)
         self.assertEqual(until("Redis serves", lambda: self.two.shell(f"{REDIS} get cart")), "full")
         stored = set(one.shell("holdfast task run orders --wait; holdfast task logs orders").split())

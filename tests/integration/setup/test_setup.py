@@ -84,7 +84,9 @@ class HostTest(SetupTest):
         self.assert_fails(one, "holdfast setup", "add --new")
         self.assert_fails(one, "runuser -u nobody -- holdfast setup --new --no-backups", "needs root")
         one.shell("ip address add 192.168.0.1/24 dev eth0")
-        refuses(one, "holdfast setup --new --no-backups", r"ambiguous.*--address.*10\.0\.0\.1, 192\.168\.0\.1")
+        refuses(
+            one, "holdfast setup --new --no-backups", r"ambiguous.*--address.*10\.0\.0\.1, 192\.168\.0\.1"
+        )
         refuses(one, "holdfast setup --new --no-backups --address 10.0.0.9", "not an address of this host")
         new = "holdfast setup --new --address 10.0.0.1"
         refuses(one, new, "--repository.*--no-backups")

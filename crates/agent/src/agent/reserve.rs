@@ -5,8 +5,6 @@
 
 use std::collections::BTreeMap;
 
-/// The reserve is a tenth of the disk, up to this size.
-const MAX_RESERVE_BYTES: u64 = 2 << 30;
 /// An instance may take one part in this many of the reserve.
 const SHARES: u64 = 8;
 
@@ -26,7 +24,7 @@ pub struct Reserve {
 impl Reserve {
     /// Takes note of the disk's state. Returns whether all volumes should be measured now.
     pub fn observe(&mut self, free_bytes: u64, total_bytes: u64) -> bool {
-        let reserve_bytes = MAX_RESERVE_BYTES.min(total_bytes / 10);
+        let reserve_bytes = crate::disk::reserve_bytes(total_bytes);
         if free_bytes >= reserve_bytes {
             *self = Reserve::default();
             return false;

@@ -1,7 +1,10 @@
 //! Continuous archiving: moves the files in an instance's spool to the repository, and fetches them for a restore.
 //!
-//! The database renames each finished file into the spool. A file is removed only once the repository has one of its name, so
-//! an outage or a restart at any point only delays it. Every member may spool the same file, and the first upload wins.
+//! The database renames each finished file into the spool. A file is removed once the repository has one of its name, so an
+//! outage or a restart at any point only delays it. Every member may spool the same file, and the first upload wins.
+//!
+//! A repository that is down or slow must not stop the database, so a backlog that is about to fill the disk is discarded. A
+//! marker in the spool records that gap until the next upload has succeeded, and the controllers then take a new backup.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -17,7 +20,7 @@ use super::hook_file::{self, HookFile};
 use super::upload::Upload;
 use super::{Failure, Rotation, Transfer};
 use crate::sandbox::Sandbox;
-use crate::volume;
+use crate::{disk, volume};
 
 /// Interval between listings of the spool, and the delay after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,6 +32,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 const LISTING_BYTES: usize = 16 * 1024 * 1024;
 /// The file from which a streaming hook learns which archived files it can request.
 const INDEX: &str = ".index";
+/// Exists in a spool from which files were discarded, until the controllers know.
+const GAP_MARKER: &str = ".gap";
+/// While uploads succeed, a backlog of at most this many files is not discarded.
+const SLOW_BACKLOG_FILES: usize = 64;
 
 /// A directory of an instance, on the host or in its sandbox.
 #[derive(Clone)]
@@ -95,18 +102,23 @@ async fn upload_all(
     status.send_if_modified(|status| {
         std::mem::replace(&mut status.pending, names.len() as u32) != status.pending
     });
-    for name in names {
+    for (index, name) in names.iter().enumerate() {
         let file = v1::ArchiveFile {
-            name,
+            name: name.clone(),
             ..group.clone()
         };
-        let attempt = timeout(ATTEMPT_TIMEOUT, upload(spool, rotation, &file)).await;
-        if let Err(Failure::Transient(error) | Failure::Permanent(error)) =
-            attempt.unwrap_or_else(|_| Err(Failure::Transient("timed out".to_owned())))
-        {
-            return Err(format!("cannot archive {}: {error}", file.name));
+        let uploaded = limited(name, upload(spool, rotation, &file)).await;
+        let backlog = &names[index..];
+        let tolerated = if uploaded.is_ok() { SLOW_BACKLOG_FILES } else { 1 };
+        if backlog.len() > tolerated && spool.is_nearly_full().await {
+            return discard(spool, backlog).await;
         }
-        spool.remove(&file.name).await?;
+        uploaded?;
+        // If the report fails, it is repeated after the next file.
+        if spool.read(GAP_MARKER).await.is_ok() && limited(name, report_gap(rotation, group)).await.is_ok() {
+            spool.remove(GAP_MARKER).await?;
+        }
+        spool.remove(name).await?;
         status.send_modify(|status| {
             status.pending -= 1;
             status.archived_wall_ms = spool.transfer.wall_ms();
@@ -116,16 +128,55 @@ async fn upload_all(
     Ok(())
 }
 
+/// Runs one attempt for the file `name`.
+async fn limited(name: &str, attempt: impl Future<Output = Result<(), Failure>>) -> Result<(), String> {
+    let attempt = timeout(ATTEMPT_TIMEOUT, attempt).await;
+    attempt
+        .unwrap_or_else(|_| Err(Failure::Transient("timed out".to_owned())))
+        .map_err(|(Failure::Transient(error) | Failure::Permanent(error))| {
+            format!("cannot archive {name}: {error}")
+        })
+}
+
+/// Removes a backlog except for its last file, whose upload will show that the repository works again. Always fails.
+async fn discard(spool: &InstanceDirectory, backlog: &[String]) -> Result<(), String> {
+    let discarded = &backlog[..backlog.len() - 1];
+    spool.replace(GAP_MARKER, Vec::new()).await?;
+    for name in discarded {
+        spool.remove(name).await?;
+    }
+    let text = format!(
+        "discarded {} files that were not archived, because the disk is nearly full; a new backup will follow",
+        discarded.len()
+    );
+    tracing::warn!(spool = %spool.path.display(), "{text}");
+    Err(text)
+}
+
+async fn report_gap(rotation: &mut Rotation<'_>, group: &v1::ArchiveFile) -> Result<(), Failure> {
+    let file = v1::ArchiveFile {
+        name: proto::ARCHIVE_GAP.to_owned(),
+        ..group.clone()
+    };
+    match Upload::open(&rotation.next().await?, first_message(file)).await? {
+        None => Ok(()),
+        Some(_) => Err(Failure::Transient("the controller has to be upgraded".to_owned())),
+    }
+}
+
+fn first_message(file: v1::ArchiveFile) -> v1::UploadBackupRequest {
+    v1::UploadBackupRequest {
+        archive_file: Some(file),
+        ..v1::UploadBackupRequest::default()
+    }
+}
+
 async fn upload(
     spool: &InstanceDirectory,
     rotation: &mut Rotation<'_>,
     file: &v1::ArchiveFile,
 ) -> Result<(), Failure> {
-    let first = v1::UploadBackupRequest {
-        archive_file: Some(file.clone()),
-        ..v1::UploadBackupRequest::default()
-    };
-    let Some(mut upload) = Upload::open(&rotation.next().await?, first).await? else {
+    let Some(mut upload) = Upload::open(&rotation.next().await?, first_message(file.clone())).await? else {
         return Ok(());
     };
     let content = spool.read(&file.name).await.map_err(Failure::Permanent)?;
@@ -220,6 +271,26 @@ impl InstanceDirectory {
         names.retain(|name| !name.starts_with('.'));
         names.sort();
         Ok(names)
+    }
+
+    /// Whether its file system has little more free space than the reserve, into which no instance may grow.
+    async fn is_nearly_full(&self) -> bool {
+        let space = match &self.sandbox {
+            Some((sandbox, tag)) => {
+                let command = ["stat", "-f", "-c", "%S %a %b", &self.path.to_string_lossy()];
+                let printed = sandbox
+                    .output(&command, *tag, LISTING_BYTES)
+                    .await
+                    .unwrap_or_default();
+                let printed = String::from_utf8_lossy(&printed);
+                let numbers: Vec<u64> = printed.split_whitespace().flat_map(str::parse).collect();
+                <[u64; 3]>::try_from(numbers)
+                    .ok()
+                    .map(|[size, free, all]| (free.saturating_mul(size), all.saturating_mul(size)))
+            }
+            None => disk::space(&self.path),
+        };
+        space.is_some_and(|(free, total)| free < disk::reserve_bytes(total) / 2 * 3)
     }
 
     async fn read(&self, name: &str) -> Result<Vec<u8>, String> {

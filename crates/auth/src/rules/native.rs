@@ -261,13 +261,9 @@ fn backups() -> Vec<Rule> {
             part(Write, request)
         })
         .long_lived(),
-        Rule::by_request("Download", move |r: v1::BackupPartRequest| {
-            // The request for the archive's names stands for those of its files.
-            let is_file = r.archive && !r.file.is_empty();
-            part(Restore, r).unaudited_if(is_file)
-        })
-        .audited()
-        .long_lived(),
+        Rule::by_request("Download", move |r| part(Restore, r))
+            .audited()
+            .long_lived(),
     ]
 }
 

@@ -36,6 +36,11 @@ pub(super) async fn upload(
             "the instance belongs to an earlier service {service}"
         )));
     }
+    if file.name == proto::ARCHIVE_GAP {
+        tracing::warn!(%service, "an agent has discarded files of the archive; starting a backup");
+        (backups.orchestrator.start_backup)(file.namespace, file.service).await?;
+        return Ok(());
+    }
     let found = archive.clone();
     let name = file.name.clone();
     if backups

@@ -18,7 +18,8 @@ pub fn base_backup(backups: &[v1::Backup], wall_ms: u64) -> Option<&v1::Backup> 
     backups.rfind(|backup| backup.complete && backup.finished_wall_ms <= wall_ms)
 }
 
-/// How close a backup from `Backups.Get` gets to a later time. An archive that ends before that is replayed to its end.
+/// How close a backup from `Backups.Get` gets to a later time. If all its archives end before that, they are replayed to
+/// their ends.
 pub fn restore_point(backup: &v1::Backup, wall_ms: u64) -> RestorePoint {
     let is_archived = |part: &v1::BackupPart| !part.archive_from.is_empty();
     let end_ms = |part: &v1::BackupPart| part.archive_end_wall_ms.max(backup.started_wall_ms);
@@ -27,7 +28,7 @@ pub fn restore_point(backup: &v1::Backup, wall_ms: u64) -> RestorePoint {
         .iter()
         .filter(|part| is_archived(part))
         .map(end_ms)
-        .min();
+        .max();
     RestorePoint {
         replay_to_ms: match archive_end_ms {
             None => 0,

@@ -235,7 +235,11 @@ async fn sweep(backups: &Backups, source: &BackupSource) -> Result<(), Status> {
     }
     for name in incomplete {
         if backups.running_operation(&name).await?.is_none() {
-            let purge = move |repository: Repository| async move { repository.purge_backup(&name).await };
+            // Backups that keep failing must not fill the repository with their chunks.
+            let purge = move |repository: Repository| async move {
+                repository.purge_backup(&name).await?;
+                repository.collect_chunks(name.source()).await.map(drop)
+            };
             backups.with_repository(purge).await?;
         }
     }

@@ -250,6 +250,8 @@ impl Plan {
         config.listen.http = format!("127.0.0.1:{}", node.http_port);
         config.snapshots.repository = self.repository();
         config.auth.keyring = Some(super::secure::keyring(self)).filter(|path| self.secure || path.exists());
+        // The keyring lies next to the snapshots.
+        config.snapshots.encrypt = Some(self.secure);
         if self.secure {
             super::secure::configure(self, node, &mut config);
         }

@@ -147,12 +147,14 @@ pub(super) fn for_host(
         .map(|assignment| order(&space.name, records, assignment, is_kubernetes))
         .collect();
     if hello.is_none_or(|hello| !hello.backs_up_volumes) {
-        // Its agent would start the instance with an empty volume.
+        // Its agent would start the instance with an empty volume, or write to the archive of the data that was replaced.
         orders.retain(|order| {
-            order
+            let loads = order
                 .volume_task
                 .as_ref()
-                .is_none_or(|task| task.hook != hook::LOAD)
+                .is_some_and(|task| task.hook == hook::LOAD);
+            let archives_anew = |group: &v1::GroupAssignment| group.archives && group.archive_generation != 0;
+            !loads && !order.group.as_ref().is_some_and(archives_anew)
         });
     }
     let groups = || orders.iter().filter_map(|order| order.group.as_ref());

@@ -71,6 +71,7 @@ pub(super) fn next_step(
         None if spec.restore_from.is_empty() => None,
         None => Some((spec.restore_from.clone(), spec.restore_to_wall_ms, 0)),
     };
+    let ordinals: Vec<u32> = records.volumes_to_back_up().map(|lost| lost.ordinal).collect();
     let core = core.clone();
     let space = space.clone();
     Some(Box::pin(async move {
@@ -86,7 +87,8 @@ pub(super) fn next_step(
                 Some((backup, to_wall_ms, _)) => (catalog.get(&backup).await?, to_wall_ms),
                 None => closest.ok_or("it has no backup")?,
             };
-            check_shards(&spec, &backup).map(|()| start_restore(&backup, to_wall_ms, lost.last_host))
+            check_parts(&spec, &ordinals, &backup)
+                .map(|()| start_restore(&backup, to_wall_ms, lost.last_host))
         };
         match search.await {
             Ok(change) => core
@@ -102,8 +104,17 @@ pub(super) fn next_step(
     }))
 }
 
-/// Fails if a shard would stay empty, or a part would not be loaded.
-fn check_shards(spec: &Spec, backup: &v1::Backup) -> Result<(), String> {
+/// Fails if a shard or the volume of one of `ordinals` would stay empty, or a part would not be loaded.
+fn check_parts(spec: &Spec, ordinals: &[u32], backup: &v1::Backup) -> Result<(), String> {
+    let is_missing = |ordinal: &&u32| backup.parts.iter().all(|part| part.shard != **ordinal);
+    if spec.has_plain_volumes()
+        && let Some(ordinal) = ordinals.iter().find(is_missing)
+    {
+        return Err(format!(
+            "backup {} lacks the volume of ordinal {ordinal}",
+            backup.name
+        ));
+    }
     for component in &spec.components {
         let parts = backup
             .parts

@@ -39,7 +39,9 @@ impl Service {
                 }
                 if state == v1::OperationState::OperationRunning {
                     let space = service.space(&namespace, &name).await?;
-                    let cancel = Change::Cancel(Cancel { operation: started.id });
+                    let cancel = Change::Cancel(Cancel {
+                        operation: started.id,
+                    });
                     match service.write(&space, cancel).await {
                         // It may have ended meanwhile.
                         Ok(_) | Err(ServerError::Refused(_)) => {}
@@ -60,7 +62,11 @@ impl Service {
         name: String,
     ) -> BoxFuture<'static, Result<v1::Operation, ServerError>> {
         let service = self.clone();
-        Box::pin(async move { service.start_operation(&namespace, &name, Change::StartDrill(Empty {})).await })
+        Box::pin(async move {
+            service
+                .start_operation(&namespace, &name, Change::StartDrill(Empty {}))
+                .await
+        })
     }
 
     async fn start_operation(

@@ -413,7 +413,8 @@ fn handle_failure(
     if !is_admitted {
         count_failure(context, draft, instance.id);
     }
-    if cause == Cause::Exited && instance.pinned {
+    // A Pod can end while its volume is being loaded.
+    if cause == Cause::Exited && instance.pinned && context.input.records.volume_to_load(instance).is_none() {
         draft.edit(instance.id, |instance| instance.has_run = true);
     }
     if cause == Cause::Launch {

@@ -75,9 +75,11 @@ fn record_restart(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, report:
             _ => {}
         }
     }
+    // A Pod can end while its volume is being loaded.
+    let is_loaded = context.input.records.volume_to_load(&instance).is_none();
     draft.edit(id, |restarted| {
         restarted.incarnation = report.incarnation;
-        restarted.has_run = true;
+        restarted.has_run |= is_loaded;
         restarted.was_ready = restarted.state() == Ready;
         restarted.since_ms = context.input.now_ms;
     });

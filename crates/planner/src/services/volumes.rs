@@ -68,6 +68,9 @@ pub(super) fn reuse_volume(context: &Context<'_>, draft: &mut Draft<'_>, new: &m
     {
         return false;
     }
+    if context.input.records.volume_to_load(new).is_some() {
+        return true;
+    }
     let is_own = |volume: &&Volume| {
         let is_available =
             volume.reusable && !volume.released && context.input.hosts.contains_key(&volume.id.host);

@@ -51,9 +51,18 @@ impl Edit<'_, '_> {
                 backup: spec.restore_from.clone(),
                 started_wall_ms: self.context.state.wall_ms,
                 first_instance: self.service.last.instance + 1,
-                volumes: spec.scaling.min,
+                ordinals: (0..spec.scaling.min).collect(),
                 ..Restore::default()
             });
+        }
+    }
+
+    /// Ends the load of a volume once its instance has run.
+    pub(super) fn finish_load(&mut self, instance: &Instance) {
+        if let Some(restore) = &mut self.service.restore
+            && instance.has_run
+        {
+            restore.ordinals.retain(|ordinal| *ordinal != instance.ordinal);
         }
     }
 
@@ -85,7 +94,7 @@ impl Edit<'_, '_> {
             self.retire(instance);
         }
         if spec.components.is_empty() {
-            restore.volumes = request.parts.len() as u32;
+            restore.ordinals = request.parts.iter().map(|part| part.shard).collect();
             let mut created = BTreeMap::new();
             for part in &request.parts {
                 let new = Instance {

@@ -199,6 +199,7 @@ impl Edit<'_, '_> {
             let old = existing.state();
             check_transition(existing, &next, self.has_rollouts())?;
             self.carry_permit(existing, &mut next)?;
+            self.finish_load(&next);
             next.job = existing.job;
             let has_reloaded =
                 state == InstanceState::Ready && existing.is_reloading() && !next.is_reloading();

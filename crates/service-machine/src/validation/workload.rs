@@ -48,7 +48,7 @@ impl Spec {
             errors.require(
                 self.can_back_up() || backup.off,
                 "backup",
-                "requires a component with a `dump` hook",
+                "requires a `volume`, or a component with a `dump` hook",
             );
             let is_valid = backup.every_ms == 0 || backup.every_ms >= BACKUP_INTERVAL_MIN_MS;
             errors.require(is_valid, "backup.every", "must be at least 10s");
@@ -62,7 +62,7 @@ impl Spec {
             errors.require(
                 self.has_hook(hook::LOAD) || self.has_plain_volumes(),
                 "restore_from",
-                "requires a component with a `load` hook",
+                "requires a `volume`, or a component with a `load` hook",
             );
             let parts: Vec<&str> = self.restore_from.split('/').collect();
             let is_valid = parts.len() == 3 && parts.iter().all(|part| is_name(part, "._-"));

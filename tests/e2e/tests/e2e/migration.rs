@@ -324,7 +324,10 @@ async fn every_node_saves_one_point_in_time() -> Result<()> {
         let write = async || Ok(client.put("later", namespace, None).await.map(drop)?);
         let (file, revision) = save(&cluster.nodes[position].client, "default", write).await?;
         std::fs::write(&path, file)?;
-        let done = cli.json(&format!("restore --from {} --as {namespace} --keep-revisions", path.display()))?;
+        let done = cli.json(&format!(
+            "restore --from {} --as {namespace} --keep-revisions",
+            path.display()
+        ))?;
         assert_eq!(done["imported"]["revision"], revision);
         assert_same(
             namespace,
@@ -334,10 +337,7 @@ async fn every_node_saves_one_point_in_time() -> Result<()> {
     }
     let (copy, _) = save(&cluster.nodes[3].client, "first", async || Ok(())).await?;
     std::fs::write(&path, copy)?;
-    let done = cli.json(&format!(
-        "restore --from {} --as bumped",
-        path.display()
-    ))?;
+    let done = cli.json(&format!("restore --from {} --as bumped", path.display()))?;
     assert!(
         done["imported"]["keys"] == 245 && done["imported"]["revision"].as_i64() > Some(1_000_000_000),
         "{done}"

@@ -21,9 +21,7 @@ pub async fn restore(
         .unwrap_or_default()
         .desired()
         == v1::Desired::Running;
-    eprintln!(
-        "stopping service {service}; after an interruption, repeat this command or run `holdfast service resume {service}`"
-    );
+    eprintln!("stopping service {service}; after an interruption, repeat this command");
     session
         .call(cluster.set_service_state(service, v1::Desired::Paused))
         .await?;

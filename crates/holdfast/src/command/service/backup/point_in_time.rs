@@ -1,6 +1,6 @@
 //! Chooses the base backup for a restore to a time, and checks that the archive reaches that time.
 
-use holdfast_client::{ServiceName, v1};
+use holdfast_client::{ServiceName, ignore_not_found, v1};
 use service_machine::workload::END_OF_ARCHIVE;
 
 use super::{LIST_HINT, Session};
@@ -20,9 +20,9 @@ pub fn parse(text: &str) -> std::result::Result<u64, String> {
     }
 }
 
-/// The name of the service's newest backup that was complete at `wall_ms`. Those of a namesake, such as a deleted service,
-/// count only if it has none of its own.
-pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Result<String> {
+/// The name of the service's newest backup that was complete at `wall_ms`, and the time to which its archive is replayed. Those
+/// of a namesake, such as a deleted service, count only if it has none of its own.
+pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Result<(String, u64)> {
     let service: ServiceName = service
         .parse()
         .map_err(|error| Failure::usage(format!("invalid service {service:?}: {error}")))?;
@@ -31,8 +31,18 @@ pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Resu
         .iter()
         .any(|backup| backup.is_own && backup.finished_wall_ms <= wall_ms);
     backups.retain(|backup| backup.complete && backup.is_own == has_own);
-    if let Some(backup) = backup::base_backup(&backups, wall_ms) {
-        return Ok(backup.name.clone());
+    let newest = backup::base_backup(&backups, wall_ms);
+    // Since a restore in place, the rest of the earlier archive is history that was undone.
+    let view = ignore_not_found(session.call(session.cluster.service(&service)).await)?;
+    if let Some(restore) = view.and_then(|view| view.service?.restore)
+        && restore.started_wall_ms <= wall_ms
+        && newest.is_none_or(|backup| backup.started_wall_ms < restore.started_wall_ms)
+    {
+        eprintln!("service {service} has no backup since its last restore, so that is repeated");
+        return Ok((restore.backup, restore.to_wall_ms));
+    }
+    if let Some(backup) = newest {
+        return Ok((backup.name.clone(), wall_ms));
     }
     let text = match backups.first() {
         Some(oldest) => format!(
@@ -60,7 +70,9 @@ fn archive_end_ms(backup: &v1::Backup) -> Option<u64> {
 /// Whether `wall_ms` has passed so recently that the log of that time may still be on its way to the archive.
 pub fn is_being_archived(backup: &v1::Backup, wall_ms: u64, now_ms: u64) -> bool {
     archive_end_ms(backup).is_some_and(|end_ms| end_ms < wall_ms)
-        && now_ms.checked_sub(wall_ms).is_some_and(|age_ms| age_ms < ARCHIVE_DELAY_MS)
+        && now_ms
+            .checked_sub(wall_ms)
+            .is_some_and(|age_ms| age_ms < ARCHIVE_DELAY_MS)
 }
 
 /// Checks that a backup and its archive span `wall_ms`, unless that is 0.
@@ -81,8 +93,7 @@ pub fn check(backup: &v1::Backup, wall_ms: u64) -> Result {
         }
         Some(end_ms) if wall_ms > end_ms => {
             let text = format!("the archive of backup {name} ends at {}", date(end_ms));
-            Err(Failure::failed(text)
-                .with_hint("times are in UTC; --time latest restores all that it has"))
+            Err(Failure::failed(text).with_hint("times are in UTC; --time latest restores all that it has"))
         }
         Some(_) => Ok(()),
     }

@@ -121,10 +121,10 @@ async fn choose(session: &Session, args: &Args) -> Result<(v1::Backup, u64)> {
     let wall_ms = args
         .time
         .unwrap_or(if names_service { END_OF_ARCHIVE } else { 0 });
-    let name = if names_service {
+    let (name, wall_ms) = if names_service {
         point_in_time::base_backup(session, &args.backup, wall_ms).await?
     } else {
-        args.backup.clone()
+        (args.backup.clone(), wall_ms)
     };
     let mut backup = complete_backup(session, &name, wall_ms).await?;
     if point_in_time::is_being_archived(&backup, wall_ms, now_ms()) {
