@@ -132,6 +132,7 @@ PARTS = {
     "postgres-users": Part("recipes.test_first_apply recipes.test_postgres_users"),
     "postgres-upgrade": Part("recipes.test_postgres_upgrade"),
     "second-day": Part("recipes.test_online_changes recipes.test_pooler recipes.test_drills"),
+    "backups": Part("recipes.test_backups"),
     "mariadb": Part("recipes.test_mariadb"),
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
     "recipe-upgrades": Part("recipes.test_released"),

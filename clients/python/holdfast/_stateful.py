@@ -127,6 +127,11 @@ class StatefulMethods(Transport):
         request = pb.ServiceRequest(namespace=namespace, name=name)
         return self._unary("Backups.Drill", request, pb.Operation, Retry.IDEMPOTENT)
 
+    def restore_backup(self, backup: str, *, restore_to_wall_ms: int = 0) -> backups_pb2.Backup:
+        """Replaces a paused service's data by its backup `NAMESPACE/SERVICE/ID`, and retains its volumes."""
+        request = backups_pb2.RestoreBackupRequest(backup=backup, restore_to_wall_ms=restore_to_wall_ms)
+        return self._unary("Backups.Restore", request, backups_pb2.Backup, Retry.NEVER)
+
     def list_backups(self, name: str = "", *, namespace: str = "default") -> list[backups_pb2.Backup]:
         """Returns the complete backups of a service, by default of the whole namespace."""
         request = pb.ServiceRequest(namespace=namespace, name=name)

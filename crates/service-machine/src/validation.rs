@@ -6,6 +6,7 @@
 
 mod application;
 mod artifacts;
+mod backup;
 mod policy;
 mod sites;
 mod workload;

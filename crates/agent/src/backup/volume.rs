@@ -92,7 +92,7 @@ impl VolumeTask {
         let restored = match &self.sandbox {
             Some((sandbox, tag)) => {
                 let download = self.transfer.download(self.part()).await?;
-                sandbox.load_volume(*tag, self.task.id, download).await
+                sandbox.load_volume(*tag, self.task.id, download.pieces).await
             }
             None => self.restore_on_host().await,
         };

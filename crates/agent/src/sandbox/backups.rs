@@ -16,7 +16,6 @@ use tokio::io::{AsyncWriteExt, DuplexStream};
 
 use super::Sandbox;
 use super::files::own_command;
-use crate::backup::Download;
 use crate::command::{CommandSpec, MAX_STDOUT_BYTES, TAIL_BYTES, with_tail};
 use crate::command_runner::{CommandRunner, OutputSink};
 use crate::variables::Environment;
@@ -166,13 +165,13 @@ impl Sandbox {
     pub async fn feed(
         &self,
         tag: u64,
-        download: Download<'_>,
+        content: impl Stream<Item = Result<Vec<u8>, String>>,
         reader: impl Future<Output = Result<(), String>>,
     ) -> Result<(), String> {
         self.remove_backup(tag).await?;
         let supply = async {
             let mut wait = self.script("await_piece").await?;
-            let mut pieces = pin!(regroup(download.pieces));
+            let mut pieces = pin!(regroup(content));
             let mut number = 0;
             while let Some(piece) = pieces.try_next().await? {
                 self.write(&self.pieces().join(number.to_string()), piece, false)
@@ -202,11 +201,16 @@ impl Sandbox {
     }
 
     /// Fills the data directory from a tar stream, unless the restore with this id has done so.
-    pub async fn load_volume(&self, tag: u64, id: u64, download: Download<'_>) -> Result<(), String> {
+    pub async fn load_volume(
+        &self,
+        tag: u64,
+        id: u64,
+        content: impl Stream<Item = Result<Vec<u8>, String>>,
+    ) -> Result<(), String> {
         self.kill_tagged(tag).await;
         let mut command = self.script("load_volume").await?;
         command.extend([text(&self.root), id.to_string()]);
-        self.feed(tag, download, self.run_own(&command, tag, None)).await
+        self.feed(tag, content, self.run_own(&command, tag, None)).await
     }
 }
 

@@ -75,12 +75,7 @@ async fn serve(
     match &part.summary {
         _ if request.archive => outgoing.send_archive(&manifest, &request).await?,
         None => outgoing.send_whole().await?,
-        Some(summary) if request.chunked => outgoing.send_chunks(request.offset, summary.streamed).await?,
-        Some(_) => {
-            return Err(Status::failed_precondition(format!(
-                "this agent cannot read backup {name}; upgrade it"
-            )));
-        }
+        Some(summary) => outgoing.send_chunks(&request, summary.streamed).await?,
     }
     let verified = v1::BackupChunk {
         verified: true,
@@ -125,7 +120,8 @@ impl Outgoing<'_> {
         Ok(())
     }
 
-    async fn send_chunks(&self, offset: u64, streamed: bool) -> Result<(), Status> {
+    /// A caller that does not know chunks gets their content.
+    async fn send_chunks(&self, request: &v1::BackupPartRequest, streamed: bool) -> Result<(), Status> {
         let mut index = self
             .cluster
             .chunk_index(self.name, self.part)
@@ -134,7 +130,7 @@ impl Outgoing<'_> {
         let mut end = 0;
         index.retain(|chunk| {
             end += u64::from(chunk.size_bytes);
-            end > offset
+            end > request.offset
         });
         let read = |chunk| async move {
             let compressed = self.cluster.chunk(self.name.source(), self.part, chunk).await;
@@ -144,6 +140,14 @@ impl Outgoing<'_> {
         };
         let mut chunks = stream::iter(index).map(read).buffered(CONCURRENT_CHUNKS);
         while let Some((chunk, compressed)) = chunks.try_next().await? {
+            if !request.chunked {
+                let decompress = move || zstd::bulk::decompress(&compressed, chunk.size_bytes as usize);
+                let content = self.backups.core.env().blocking.run(decompress).await.flatten();
+                let content = content
+                    .map_err(|error| Status::data_loss(format!("cannot decompress a chunk: {error}")))?;
+                self.send(&content, v1::BackupChunk::default()).await?;
+                continue;
+            }
             let template = v1::BackupChunk {
                 compressed: true,
                 streamed,

@@ -171,8 +171,8 @@ fn replaced_components<'a>(
     }
     let coordinates =
         |name: &&str| !loads(name) && spec.part(name).is_some_and(|part| part.launch.origin.is_some());
-    let helpers = spec.needed_to_load().into_iter().filter(coordinates);
-    Ok(helpers.chain(loading.iter().copied()).collect())
+    let coordinators = spec.needed_to_load().into_iter().filter(coordinates);
+    Ok(coordinators.chain(loading.iter().copied()).collect())
 }
 
 /// An instance that is still running may have writes that are not archived yet.

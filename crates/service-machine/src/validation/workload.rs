@@ -17,11 +17,10 @@ const STOP_SIGNALS: [&str; 9] = [
 const CPU_LIMIT_MIN_MILLI: u64 = 10;
 /// Below this limit, hardly any program starts.
 const MEMORY_LIMIT_MIN_BYTES: u64 = 1 << 20;
-const BACKUP_INTERVAL_MIN_MS: u64 = 10_000;
 const COMPONENT_NAME_BYTES: usize = 32;
 
 /// Whether `name` is not empty, and has only ASCII letters, digits and the characters of `extra`.
-fn is_name(name: &str, extra: &str) -> bool {
+pub(super) fn is_name(name: &str, extra: &str) -> bool {
     !name.is_empty()
         && name
             .chars()
@@ -44,30 +43,7 @@ impl Spec {
             "requires `restore_from`",
         );
         errors.require(self.update.max_shards == 0, "update.max_shards", text);
-        if let Some(backup) = &self.backup {
-            errors.require(
-                self.can_back_up() || backup.off,
-                "backup",
-                "requires a `volume`, or a component with a `dump` hook",
-            );
-            let is_valid = backup.every_ms == 0 || backup.every_ms >= BACKUP_INTERVAL_MIN_MS;
-            errors.require(is_valid, "backup.every", "must be at least 10s");
-            errors.require(
-                backup.drill_every == 0 || self.has_hook(hook::LOAD),
-                "backup.drill_every",
-                "requires a component with a `load` hook",
-            );
-        }
-        if !self.restore_from.is_empty() {
-            errors.require(
-                self.has_hook(hook::LOAD) || self.has_plain_volumes(),
-                "restore_from",
-                "requires a `volume`, or a component with a `load` hook",
-            );
-            let parts: Vec<&str> = self.restore_from.split('/').collect();
-            let is_valid = parts.len() == 3 && parts.iter().all(|part| is_name(part, "._-"));
-            errors.require(is_valid, "restore_from", "must be NAMESPACE/SERVICE/ID");
-        }
+        self.validate_backups(errors);
     }
 
     /// Rejects the settings that a service with components leaves to them.

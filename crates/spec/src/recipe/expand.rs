@@ -193,10 +193,7 @@ fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(
         if parameter.variable.is_none()
             || matches!(parameter.kind, Kind::Secret | Kind::SecretFile | Kind::Secrets)
         {
-            let variable = key
-                .to_ascii_uppercase()
-                .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-            script += &format!("PARAMETER_{variable}='{}'\n", value.replace('\'', r"'\''"));
+            script += &assignment(key, &value);
         }
     }
     let template = verbatim(&script) + &reloaded_variables(&components[0].1);
@@ -204,6 +201,14 @@ fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(
         set(component, &["files", PARAMETERS], text(&template));
     }
     Ok(components)
+}
+
+/// The line of shell that sets a parameter's variable.
+fn assignment(key: &str, value: &str) -> String {
+    let variable = key
+        .to_ascii_uppercase()
+        .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    format!("PARAMETER_{variable}='{}'\n", value.replace('\'', r"'\''"))
 }
 
 /// A template that exports the secrets that are reloaded. A script that the instance's process starts would otherwise have the

@@ -197,7 +197,9 @@ impl HookRunner {
             Some(sandbox) if is_streamed => {
                 invocation.runner = Some(Arc::new(Streaming::load(sandbox.clone())));
                 let hook = async { self.run(input, invocation).await.map(drop) };
-                return sandbox.feed(self.hooks.tag.wrapping_add(1), download, hook).await;
+                return sandbox
+                    .feed(self.hooks.tag.wrapping_add(1), download.pieces, hook)
+                    .await;
             }
             None if is_streamed => {
                 let pipe = file.create_pipe().map_err(failed)?;

@@ -68,7 +68,9 @@ fn replacement_of_an_instance_that_was_loading_a_backup_loads_it_too() {
         let all = world.records();
         let is_loading = |instance: &&Instance| instance.host != 0 && all.volume_to_load(instance).is_some();
         let mut instances = all.instances.iter().filter(|instance| instance.holds_ordinal());
-        instances.find(is_loading).map(|instance| (instance.id, instance.host))
+        instances
+            .find(is_loading)
+            .map(|instance| (instance.id, instance.host))
     };
     world.round(0);
     let (first, host) = loading(&world).expect("it is placed");
@@ -77,7 +79,10 @@ fn replacement_of_an_instance_that_was_loading_a_backup_loads_it_too() {
     world.settle_with(|world| loaders.extend(loading(world).map(|(id, _)| id)));
     assert!(loaders.last() > Some(&first), "{loaders:?}");
     assert_eq!(world.ready(), 1);
-    assert_eq!(world.records().service.restore.map(|restore| restore.ordinals), Some(vec![]));
+    assert_eq!(
+        world.records().service.restore.map(|restore| restore.ordinals),
+        Some(vec![])
+    );
 }
 
 #[test]

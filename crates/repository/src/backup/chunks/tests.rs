@@ -8,7 +8,7 @@ use keyring::Keyring;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use proptest::prelude::*;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::*;
 use crate::backup::BackupManifest;
@@ -172,21 +172,21 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
             let store = Arc::default();
-            let mut tasks = Vec::new();
+            let mut tasks = tokio::task::JoinSet::new();
             for (number, (action, pause_ms, (delay_ms, delete_ms), killed_ms)) in (10..).zip(steps.clone()) {
-                sleep(Duration::from_millis(pause_ms)).await;
+                // The earlier steps run for a while, unless they end sooner.
+                let running = async { while let Some(ended) = tasks.join_next().await { drop(ended.unwrap()); } };
+                let _ = timeout(Duration::from_millis(pause_ms), running).await;
                 let controller = Controller::new(&store, number, delay_ms, delete_ms);
-                tasks.push(tokio::spawn(timeout(Duration::from_millis(killed_ms), async move {
+                tasks.spawn(timeout(Duration::from_millis(killed_ms), async move {
                     match action {
                         Action::BackUp(content) => drop(controller.back_up(number, &content).await),
                         Action::Delete(back) => drop((controller.delete(number - back).await, controller.collect().await)),
                         Action::Collect => drop(controller.collect().await),
                     }
-                })));
+                }));
             }
-            for task in tasks {
-                drop(task.await.unwrap());
-            }
+            tasks.join_all().await;
             let controller = Controller::new(&store, 1, 0, 0);
             for incomplete in controller.0.incomplete_backups(name(0).source()).await.unwrap() {
                 controller.0.purge_backup(&incomplete).await.unwrap();
