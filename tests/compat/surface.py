@@ -291,6 +291,7 @@ def with_newer_recipes(expected, actual):
 
     Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
     ports after those that it had, options to its command, and values to the files that its scripts read.
+    It may archive its log by default, as CHANGELOG.md says.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -301,6 +302,7 @@ def with_newer_recipes(expected, actual):
             origin, newer = (part["spec"]["launch"]["origin"] for part in [old, new])
             if origin and newer and "/" not in origin["recipe"] and newer["version"] > origin["version"]:
                 origin["version"] = newer["version"]
+                old["spec"]["archive"] = old["spec"]["archive"] or new["spec"]["archive"]
                 ports = old["spec"]["launch"]["ports"]
                 ports += new["spec"]["launch"]["ports"][len(ports) :]
                 command, newer_command = (part["spec"]["launch"]["command"] for part in [old, new])

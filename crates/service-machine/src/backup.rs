@@ -9,7 +9,7 @@ use crate::{Instance, InstanceState, Operation, ServiceRecords, Spec};
 /// The first version with chunks, streaming hooks, backups of volumes and restores in place.
 pub const STREAMS_BACKUPS: ClusterVersion = ClusterVersion(16);
 /// The interval of the default schedule.
-const DEFAULT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
+pub const DEFAULT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// The [`Operation::data`] of a backup that no user has requested, until it ends.
 pub const SCHEDULED: &[u8] = b"scheduled";
 

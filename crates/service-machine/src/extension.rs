@@ -11,6 +11,8 @@ use machine::{Machine, View, ViewError};
 use prost::Message;
 use types::epoch::CLUSTER_VERSION_OLDEST;
 
+use crate::Spec;
+use crate::backup::STREAMS_BACKUPS;
 use crate::command::{Change, ServiceCommand};
 
 /// The handler of services' commands, for [`Machine::services`].
@@ -39,17 +41,18 @@ impl Extension for Services {
 
 impl ExtensionCommand for ServiceCommand {
     fn properties(&self) -> Properties {
-        let has_tls = |spec: &crate::Spec| {
-            let mut parts = spec
-                .components
-                .iter()
-                .map(|component| &component.spec)
-                .chain([spec]);
-            parts.any(|part| !part.launch.tls.is_empty())
+        let any_part = |spec: &Spec, has: fn(&Spec) -> bool| {
+            let components = spec.components.iter().map(|component| &component.spec);
+            components.chain([spec]).any(has)
         };
+        let has_tls = |part: &Spec| !part.launch.tls.is_empty();
+        let streams = |part: &Spec| part.declines_backups() || part.hooks.values().any(|hook| hook.stream);
         Properties {
             min_cluster_version: match &self.change {
-                Some(Change::Apply(apply)) if has_tls(&apply.spec) => crate::ISSUES_CERTIFICATES,
+                Some(Change::Apply(apply)) if any_part(&apply.spec, has_tls) => crate::ISSUES_CERTIFICATES,
+                Some(Change::Apply(apply)) if any_part(&apply.spec, streams) => STREAMS_BACKUPS,
+                Some(Change::StartBackup(start)) if start.is_scheduled => STREAMS_BACKUPS,
+                Some(Change::StartRestore(_)) => STREAMS_BACKUPS,
                 _ => CLUSTER_VERSION_OLDEST,
             },
             is_urgent: false,

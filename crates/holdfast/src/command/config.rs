@@ -56,8 +56,12 @@ struct Checked {
 pub fn run(args: Args, output: &Output) -> Result {
     match args.command {
         Command::Default => {
-            let config = Config::default();
-            output.show(&config, |_| commented(&config.to_toml()))
+            let mut config = Config::default();
+            let text = commented(&config.to_toml());
+            // Both follow from other settings. The file leaves them unset, and JSON has their values.
+            config.snapshots.archive = Some(config.snapshots.archives());
+            config.snapshots.encrypt = Some(config.auth.keyring.is_some());
+            output.show(&config, |_| text.clone())
         }
         Command::Check(args) => {
             if let Some(warning) = crate::config::variables::unknown_warning() {

@@ -7,8 +7,9 @@ use futures::future::BoxFuture;
 use machine::outcome::{Empty, RefusalKind};
 use node::ServerError;
 use proto::v1;
-use service_machine::backup::{SCHEDULED, STREAMS_BACKUPS};
+use service_machine::backup::{DEFAULT_INTERVAL_MS, SCHEDULED, STREAMS_BACKUPS};
 use service_machine::command::{Cancel, StartBackup};
+use service_machine::workload::BackupPolicy;
 use service_machine::{Change, Spec};
 
 use super::{Service, allocated, operation, refused, view};
@@ -137,12 +138,20 @@ impl Service {
             .is_some_and(|catalog| catalog.has_repository());
         let is_declined = spec.declines_backups();
         let mut warning = None;
+        let mut has_retention = false;
         for component in &mut spec.components {
             let archive_in = |spec: &Spec| spec.part(&component.name)?.archive;
             // Another controller has accepted it, and so has a repository.
             let is_possible = has_repository || desired.and_then(archive_in).is_some();
-            let is_configured = archive_in(written)
-                .is_some_and(|archive| archive.retain_ms != 0 || component.spec.launch.origin.is_none());
+            let origin = component.spec.launch.origin.as_ref();
+            let is_built_in = origin.is_some_and(|origin| !origin.recipe.contains('/'));
+            let is_configured =
+                archive_in(written).is_some_and(|archive| archive.retain_ms != 0 || !is_built_in);
+            // `service get` prints a default archive like a configured one.
+            let was_default = desired.is_some_and(|desired| {
+                desired.backup.is_none() && archive_in(desired) == component.spec.archive
+            });
+            has_retention |= is_configured && is_possible && !is_declined && !was_default;
             if is_configured && (is_declined || !is_possible) {
                 let reason = if is_declined {
                     "the file has `backup = false`"
@@ -159,6 +168,16 @@ impl Service {
             }
             for hook in component.spec.hooks.values_mut() {
                 hook.stream &= can_stream;
+            }
+        }
+        // A configured archive says how far back restores must reach, so retention spares only the backups that it needs.
+        if has_retention {
+            let backup = spec.backup.get_or_insert(BackupPolicy {
+                keep: 1,
+                ..BackupPolicy::default()
+            });
+            if backup.every_ms == 0 {
+                backup.every_ms = DEFAULT_INTERVAL_MS;
             }
         }
         Ok(warning)

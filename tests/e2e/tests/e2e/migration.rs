@@ -411,7 +411,7 @@ async fn failed_import_changes_nothing_and_can_be_repeated() -> Result<()> {
         assert_eq!(refused.err().map(|error| error.kind), Some(ErrorKind::Invalid));
     }
     assert!(save(endpoint, "team", async || Ok(())).await.is_err());
-    cli.check(&format!("{from} --as team"), 0, &["245 keys"])?;
+    cli.check(&format!("{from} --as team --keep-revisions"), 0, &["245 keys"])?;
     let late = client
         .import_namespace(step(1, Step::Publish(v1::ImportEnd {})))
         .await;

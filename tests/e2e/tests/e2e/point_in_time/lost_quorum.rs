@@ -98,7 +98,11 @@ async fn other_partitions_are_snapshotted_archived_and_restored_through_an_outag
     assert_eq!(restore(&cluster, lost, "--to latest").await?, "old");
 
     let of_cluster = format!("restore --from {} --dry-run", cluster.repository());
-    cli.check(&of_cluster, 0, &["skipped: ", "lacks partition 1"])?;
+    cli.check(
+        &format!("{of_cluster} --set latest"),
+        0,
+        &["skipped: ", "lacks partition 1"],
+    )?;
     cli.check(
         &format!("{of_cluster} --set {partial}"),
         1,
