@@ -133,7 +133,11 @@ impl Cluster {
         };
         let dir = tempfile::tempdir()?;
         Ok(Cluster {
-            settings: vec![format!("snapshots.repository={}", repository_url(&dir))],
+            // The log archive takes sets by itself. Tests count their own, so those of the archive turn it on.
+            settings: vec![
+                format!("snapshots.repository={}", repository_url(&dir)),
+                "snapshots.archive=false".to_owned(),
+            ],
             identity: Identity::default(),
             env_vars: Vec::new(),
             old_binary: None,

@@ -12,9 +12,6 @@ use crate::amnesia::{
 };
 use crate::identity::copy_directory;
 
-/// Each damage starts from the same disk images, and a log archive would stop at the second history.
-const NO_ARCHIVE: &str = "snapshots.archive=false";
-
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 6;
 
@@ -112,7 +109,7 @@ async fn served_keys(cluster: &mut Cluster) -> Result<Option<usize>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_damage_to_one_file_loses_a_write_silently() -> Result<()> {
-    let mut cluster = Cluster::start_single(&[NO_ARCHIVE], 1).await?;
+    let mut cluster = Cluster::start_single(&[], 1).await?;
     let data = cluster.nodes[0].data.clone();
     for damage in prepare(&mut cluster).await? {
         replace_directory(&data, &intact_copy(&cluster, 0))?;
@@ -129,8 +126,7 @@ async fn no_damage_to_one_file_loses_a_write_silently() -> Result<()> {
 
 /// Starts all three controllers with every `step`th damage to the third. No wait for a missing voter ends by itself.
 async fn assert_heals(step: usize) -> Result<()> {
-    let mut cluster =
-        Cluster::start_with(&["raft.cold_start_wait_ms=600000", NO_ARCHIVE], Vec::new(), 1).await?;
+    let mut cluster = Cluster::start_with(&["raft.cold_start_wait_ms=600000"], Vec::new(), 1).await?;
     for damage in prepare(&mut cluster).await?.into_iter().step_by(step) {
         println!("{}", damage.name());
         for position in 0..3 {

@@ -187,6 +187,7 @@ async fn encrypted_sets_are_incremental_and_need_their_key() -> Result<()> {
 /// Both hooks wait while the file `hold` exists.
 const SERVICE: &str = r#"
 name = "db"
+backup = false
 [environment]
 WORK = "WORK_DIRECTORY"
 DATA = "plaintext-marker"

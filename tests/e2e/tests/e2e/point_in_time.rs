@@ -201,8 +201,8 @@ async fn writes_since_the_last_set_survive_a_failover_and_the_loss_of_the_cluste
     old.kill(0)?;
     old.kill(1)?;
     let plain = format!("restore --from {} --dry-run", old.repository());
-    cli.check(&plain, 0, &["--to latest restores them too"])?;
-    let new = restore_cluster(&cli, &old, "--to latest").await?;
+    cli.check(&plain, 0, &["replayed through"])?;
+    let new = restore_cluster(&cli, &old, "").await?;
     assert_present(&new.nodes[0].client, &acknowledged).await
 }
 
@@ -237,7 +237,7 @@ async fn repeated_rollbacks_never_reuse_a_revision_and_each_generation_can_be_re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn meta_leader_that_does_not_archive_is_reported_and_another_node_takes_the_set() -> Result<()> {
-    let mut cluster = Cluster::start_single(&["snapshots.archive=false"], 1).await?;
+    let mut cluster = Cluster::start(1, 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     cli.json("partition freeze")?;
     cluster.settings.extend(ARCHIVE.map(str::to_owned));
@@ -248,7 +248,7 @@ async fn meta_leader_that_does_not_archive_is_reported_and_another_node_takes_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn archive_is_turned_on_one_controller_at_a_time_without_failing_the_health_check() -> Result<()> {
-    let mut cluster = Cluster::start_with(&["snapshots.archive=false"], Vec::new(), 1).await?;
+    let mut cluster = Cluster::start(3, 1).await?;
     let cli = Cli::new(&cluster.nodes[0].client)?;
     // Partition 1 has no replica on the first controller that archives.
     cli.json("partition freeze")?;

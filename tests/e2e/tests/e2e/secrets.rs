@@ -160,7 +160,8 @@ async fn check_restore_with_new_key(cluster: &Cluster, cli: &Cli) -> Result<()> 
     let mut restored = secure::prepare(Cluster::empty(None)?, &[&keyring])?;
     let first = restored.allocate_node();
     let mut restore = Command::new(binary()?);
-    restore.args(["restore", "--from", &cluster.repository(), "--data-dir"]);
+    restore.args(["restore", "--keyring"]).arg(cluster.keyring());
+    restore.args(["--from", &cluster.repository(), "--data-dir"]);
     let output = restore.arg(&restored.nodes[first].data).output()?;
     ensure!(output.status.success(), "{output:?}");
     restored.start_node(first)?;

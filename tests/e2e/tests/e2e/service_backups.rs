@@ -67,12 +67,30 @@ impl Fixture {
         cli.write("db.toml", &service)?;
         cli.write("three.toml", &service.replace("shards = 4", "shards = 3"))?;
         cli.check("service apply db.toml --wait", 0, &[])?;
-        Ok(Fixture {
+        let fixture = Fixture {
             cli,
             work,
             _host,
             cluster,
-        })
+        };
+        fixture.delete_first_backup().await?;
+        Ok(fixture)
+    }
+
+    /// Waits for the backup that a new service gets by itself, and removes its traces.
+    async fn delete_first_backup(&self) -> Result<()> {
+        let is_covered =
+            || async { Ok((self.cli.json("service describe db")?["coverage"]["gap"] == "").then_some(())) };
+        until("the first backup is complete", TIMEOUT, is_covered).await?;
+        let list = self.cli.json("service backup list db")?;
+        let mut backups = list["backups"].as_array().context("no backups")?.iter();
+        let first = backups
+            .find(|backup| backup["is_own"] == true)
+            .context("no backup")?;
+        let name = first["name"].as_str().context("no name")?;
+        self.cli
+            .check(&format!("service backup delete {name} --yes"), 0, &[])?;
+        Ok(fs::write(self.work.join("started"), "")?)
     }
 
     /// Takes a backup, or joins the one in progress, and returns its name.
@@ -186,6 +204,7 @@ async fn retention_keeps_complete_backups_and_those_of_earlier_services() -> Res
 
     cli.check("service delete db --yes --wait", 0, &[])?;
     fixture.restore(&second, "db", "")?;
+    fixture.delete_first_backup().await?;
     let fourth = fixture.backup(" --wait")?;
     cli.check(&format!("service backup delete {second} --yes"), 0, &["deleted"])?;
     let left = fixture.list()?;
