@@ -34,6 +34,13 @@ class BackupCase(RecipeTest):
             skip("machine", self.id(), "needs to mount a file system")
         self.addCleanup(output, "umount", "--lazy", disk)
         self.deployment.start_agent("host-1")
+        self.addCleanup(self.empty_host)
+
+    def empty_host(self):
+        for service in self.sandbox.json("service", "list")["services"]:
+            self.sandbox.run("service", "delete", service["name"], "--yes", "--wait")
+        self.deployment.services.clear()
+        self.sandbox.kill_host("host-1")
 
     def restore(self, *arguments):
         self.sandbox.output("service", "backup", "restore", *arguments, "--yes", "--wait")
@@ -116,7 +123,7 @@ class DatabaseTest(BackupCase):
             return True
 
         until("the backlog is discarded", lambda: write_segment() and list(disk.glob("**/.gap")))
-        self.assertIn("default/first", " ".join(self.sandbox.json("status")["problems"]))
+        until("it is reported", lambda: "default/first" in " ".join(self.sandbox.json("status")["problems"]))
         self.assertEqual(self.service.primary().incarnation, incarnation)
         (disk / "filler").unlink()
         repository.unlink()

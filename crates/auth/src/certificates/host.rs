@@ -265,7 +265,7 @@ impl CertificatesService {
         let grants = policy
             .join_tokens
             .values()
-            .filter(|token| token.expires_wall_ms > now_ms)
+            .filter(|token| token.expires_wall_ms > now_ms && token.cluster == core.cluster_id().0)
             .filter_map(|token| token.host.as_ref());
         let holder = if map.members().any(|node| node.name == name)
             || map.hosts.iter().any(|host| host.name == name)
