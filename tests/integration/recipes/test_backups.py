@@ -203,7 +203,9 @@ class VolumeTest(BackupCase):
         largest = max(chunks, key=lambda path: path.stat().st_size)
         largest.write_bytes(largest.read_bytes()[:-1000] + bytes(1000))
         self.sandbox.output("service", "backup", "restore", "files", "--yes")
-        until("the damage is reported", lambda: "load" in self.sandbox.output("service", "describe", "files"))
+        until(
+            "the damage is reported", lambda: "corrupt" in self.sandbox.output("service", "describe", "files")
+        )
         instances = self.sandbox.json("instance", "list", "files")["instances"]
         self.assertNotIn("ready", [instance["state"] for instance in instances])
 
