@@ -103,7 +103,7 @@ class SettingsTest(PostgresCase):
 
         until("the standbys verify their primary", verifying)
         service.settle()
-        self.deployment.sandbox.output("service", "switchover", "db")
+        service.command("switchover")
         until("they verify the next one", verifying)
         service.settle()
         self.assert_nothing_lost()
