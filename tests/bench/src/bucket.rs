@@ -69,6 +69,8 @@ pub fn configure(setup: &mut Setup, name: &str, port: u16) {
     setup
         .settings
         .push(format!("snapshots.repository=s3://{name}/holdfast"));
+    // The log archive would take sets by itself. A later setting can turn it on.
+    setup.settings.insert(0, "snapshots.archive=false".to_owned());
     setup.variables = vec![
         ("AWS_ENDPOINT", format!("http://127.0.0.1:{port}")),
         ("AWS_REGION", "here".to_string()),

@@ -197,6 +197,8 @@ fn megabytes(bytes: u64) -> f64 {
 fn use_local_repository(setup: &mut Setup, dir: &Path) {
     let setting = format!("snapshots.repository=file://{}", dir.display());
     setup.settings.push(setting);
+    // The log archive would take sets by itself. A later setting can turn it on.
+    setup.settings.insert(0, "snapshots.archive=false".to_owned());
 }
 
 /// Path of a scratch directory next to the nodes' data directories.
