@@ -119,7 +119,7 @@ class FeatureTour(Tour):
             self.observe(command, "cache")
         self.observe("volume list")
         self.record("service backup create", "cache", "--wait")
-        (backup,) = self.observe("service backup list", "cache")["backups"]
+        backup = self.observe("service backup list", "cache")["backups"][-1]
         self.backup = f"default/cache/{backup['id']}"
         self.record("service backup drill", "cache", "--wait")
         copy = f'restore_from = "{self.backup}"\n' + applications.built_in_redis_recipe()

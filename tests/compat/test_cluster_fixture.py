@@ -95,7 +95,8 @@ class DirectoriesTest(FixtureCase):
         sandbox.output("service", "delete", service, "--yes", "--wait")
 
     def assert_backup_restores(self, sandbox):
-        (backup,) = sandbox.json("service", "backup", "list", "cache")["backups"]
+        # The default schedule has added a later one.
+        backup = sandbox.json("service", "backup", "list", "cache")["backups"][0]
         sandbox.output(
             "service", "backup", "restore", f"default/cache/{backup['id']}", "--name", "copy", "--wait"
         )

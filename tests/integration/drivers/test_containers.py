@@ -253,7 +253,7 @@ class ContainersTest(ServiceTest):
         self.network.output("service", "switchover", "cache")
         self.assertEqual(redis("cache", "get key"), "value\n")
         self.network.output("service", "backup", "create", "cache", "--wait")
-        (backup,) = self.network.json("service", "backup", "list", "cache")["backups"]
+        backup = self.network.json("service", "backup", "list", "cache")["backups"][-1]
         self.addCleanup(self.network.run, "service", "delete", "copy", "--yes", "--wait")
         restore = ["restore", backup["name"], "--name", "copy", "--no-listeners", "--wait"]
         self.network.output("service", "backup", *restore)

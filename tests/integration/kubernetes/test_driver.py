@@ -378,12 +378,7 @@ class DriverTest(unittest.TestCase):
             client.write(2)
             self.assertEqual(client.missing([1, 2]), [])
 
-        self.sandbox.output("service", "backup", "create", "cache")
-
-        def backups() -> list[Any]:
-            return self.sandbox.json("service", "backup", "list", "cache")["backups"]
-
-        (backup,) = until("the backup is complete", lambda: [b["name"] for b in backups() if b["complete"]])
+        backup = self.sandbox.json("service", "backup", "create", "cache", "--wait")["name"]
         file = self.sandbox.write(
             "copy.toml", edit(recipe, 'name = "cache"', 'name = "copy"').replace(":6", ":7")
         )
