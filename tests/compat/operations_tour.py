@@ -178,8 +178,10 @@ class OperationsTour(Tour):
         self.record("snapshot verify")
         self.record("restore", "--namespace", "team-a", "--as", "team-b", "--to", self.before_services)
         self.record("restore", "--namespace", "team-a", "--as", "team-c", "--to-revision", 2)
-        self.record("restore", "--from", "repository", "--to", "latest", "--dry-run")
-        self.record("restore", "--from", "repository", "--to", self.before_services, "--data-dir", "restored")
+        # A cluster with a keyring encrypts its sets, as CHANGELOG.md says.
+        source = ["--from", "repository", "--keyring", "keyring"]
+        self.record("restore", *source, "--to", "latest", "--dry-run")
+        self.record("restore", *source, "--to", self.before_services, "--data-dir", "restored")
 
     def orphans(self):
         """The restored cluster does not know the services on the agent's host."""
