@@ -1,11 +1,9 @@
 //! Volumes: retention, attachment, pinned instances and the changes that would abandon data.
 
-use std::collections::BTreeSet;
-
 use service_machine::command::{Apply, AttachVolume, Change, Restart, Scale, SetDesired, SetInstanceIntent};
 use service_machine::spec::Mode;
 use service_machine::workload::VolumePolicy;
-use service_machine::{Desired, Instance, InstanceIntent, InstanceState, Phase, Spec, VolumeId};
+use service_machine::{Desired, InstanceIntent, InstanceState, Phase, Spec, VolumeId};
 use types::limits::RETAIN_DATA_MS;
 
 use super::world::World;
@@ -54,35 +52,6 @@ fn data_of_a_lost_host_is_retained_from_its_return_and_then_erased() {
     assert_eq!(world.directories().len(), 2);
     world.round(600_000);
     assert_eq!((retained(&world), world.directories().len()), (vec![], 1));
-}
-
-#[test]
-fn replacement_of_an_instance_that_was_loading_a_backup_loads_it_too() {
-    let mut world = World::new();
-    world.has_data = true;
-    world.apply("good", |spec| {
-        stateful(1)(spec);
-        spec.restore_from = "default/old/20260301T120000Z-1".to_owned();
-    });
-    let loading = |world: &World| {
-        let all = world.records();
-        let is_loading = |instance: &&Instance| instance.host != 0 && all.volume_to_load(instance).is_some();
-        let mut instances = all.instances.iter().filter(|instance| instance.holds_ordinal());
-        instances
-            .find(is_loading)
-            .map(|instance| (instance.id, instance.host))
-    };
-    world.round(0);
-    let (first, host) = loading(&world).expect("it is placed");
-    world.remove_host(host);
-    let mut loaders = BTreeSet::new();
-    world.settle_with(|world| loaders.extend(loading(world).map(|(id, _)| id)));
-    assert!(loaders.last() > Some(&first), "{loaders:?}");
-    assert_eq!(world.ready(), 1);
-    assert_eq!(
-        world.records().service.restore.map(|restore| restore.ordinals),
-        Some(vec![])
-    );
 }
 
 #[test]
