@@ -202,7 +202,7 @@ async fn writes_since_the_last_set_survive_a_failover_and_the_loss_of_the_cluste
     old.kill(1)?;
     let plain = format!("restore --from {} --dry-run", old.repository());
     cli.check(&plain, 0, &["replayed through"])?;
-    let new = restore_cluster(&cli, &old, "").await?;
+    let new = restore_cluster(&cli, &old, "--to latest").await?;
     assert_present(&new.nodes[0].client, &acknowledged).await
 }
 
