@@ -16,7 +16,7 @@
 #   docker   the Docker Engine, a registry, and what the shop's images are built from
 #   systemd  qemu, and the tools that build the Debian package and the guest's disk
 #   packages  the tools that build the Debian package, and lintian, which checks it
-#   bench  newer etcd versions, HAProxy, Patroni and Ray to compare with, and Temporal and kube-apiserver if micromamba is installed
+#   bench  newer etcd versions, HAProxy, Patroni, pgBackRest and Ray to compare with, and Temporal and kube-apiserver if micromamba is installed
 #   chaos  nftables, iproute2, util-linux (jepsen/)
 #   image  docker-compose, and debootstrap to build the base image when it cannot be pulled
 #   deny  cargo-deny, if micromamba is installed
@@ -418,7 +418,7 @@ main() {
         case $group in
             build) need_build ;;
             test) need_test ;;
-            bench) need_test; need haproxy haproxy; need unshare util-linux ;;
+            bench) need_test; need haproxy haproxy; need pgbackrest pgbackrest; need unshare util-linux ;;
             redis) need_redis ;;
             recipes) need_redis; need_postgres; need nutcracker nutcracker ;;
             mariadb) need_mariadb ;;

@@ -82,16 +82,25 @@ put_in_spool() {
 
 # Runs mariadb-backup, which reports every file.
 backup_program() {
-    sh -c 'echo $$ >backup.pid; exec mariadb-backup --no-defaults "$@"' sh "$@" 2>backup.log ||
-        fail "$(grep -i -m 3 -e error -e fail backup.log || tail -n 3 backup.log)"
+    sh -c 'echo $$ >"$0.pid"; exec mariadb-backup --no-defaults "$@"' "tmp/backup.$$" "$@" 2>"tmp/backup.$$.log" &&
+        failure='' || failure="mariadb-backup: $(grep -i -m 3 -e error -e fail "tmp/backup.$$.log" || tail -n 3 "tmp/backup.$$.log")"
+    rm -f "tmp/backup.$$".*
+    [ -z "$failure" ] || fail "$failure"
+}
+
+# Writes the server's files as an xbstream.
+stream_files() {
+    backup_program --backup --stream=xbstream --target-dir="$PWD/tmp" --tmpdir="$PWD/tmp" --socket="$PWD/db.sock" \
+        --user="$(id -un)" --skip-ssl
 }
 
 # A backup holds a lock on commits at its end, for as long as the repository takes.
 stop_backup() {
-    [ -s backup.pid ] && read -r pid <backup.pid && grep -qx mariadb-backup "/proc/$pid/comm" && kill "$pid"
+    cat tmp/backup.*.pid | while read -r pid; do
+        ! grep -qx mariadb-backup "/proc/$pid/comm" || kill "$pid"
+    done
 }
 
-# A backup is an xbstream of the server's files.
 dump() {
     read -r spool <"$HOLDFAST_FILES/spool"
     if [ -n "$spool" ]; then
@@ -99,8 +108,7 @@ dump() {
         position=$(sql 'select @@gtid_current_pos')
         printf 'archive_from=%020d\n' "$(sequence_number "$position")"
     fi
-    backup_program --backup --stream=xbstream --target-dir="$PWD/tmp" --tmpdir="$PWD/tmp" --socket="$PWD/db.sock" \
-        --user="$(id -un)" --skip-ssl >"$HOLDFAST_BACKUP_FILE"
+    stream_files >"$HOLDFAST_BACKUP_FILE"
 }
 
 load() {
@@ -127,7 +135,7 @@ load() {
 # Starts the server on the backup in db.new, and sets `position` to its GTIDs.
 install_files() {
     backup_program --prepare --target-dir="$PWD/db.new"
-    position=$(cat db.new/*_binlog_info)
+    position=$(awk '{ print $3 }' db.new/*_binlog_info)
     mark_incomplete
     forget_logs
     sync -f db.new

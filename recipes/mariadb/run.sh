@@ -9,6 +9,7 @@
 #   settings.cnf  the last settings that were valid; `started.cnf` has those of the running server
 #   aside         dumps of data that was replaced, but may have commits that no other member has
 #   db.ready      a restored database that takes the place of `db` at the server's next start
+#   copies        the pieces of this member's data that another one is receiving (copy.sh)
 #   term          the term in which the member was last promoted, or began to follow (backup.sh)
 #   archived      the last binary log that has been archived
 #
@@ -23,6 +24,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/parameters.sh"
 # shellcheck source=recipes/mariadb/backup.sh
 . "$HOLDFAST_FILES/backup.sh"
+# shellcheck source=recipes/mariadb/copy.sh
+. "$HOLDFAST_FILES/copy.sh"
 # shellcheck source=recipes/postgres/stream.sh
 . "$HOLDFAST_FILES/stream.sh"
 
@@ -62,14 +65,16 @@ locally() (
     exit "$status"
 )
 
-# Runs a client program against the primary.
-# shellcheck disable=SC2153 # The agent sets PRIMARY_HOST.
-remotely() (
-    program=$1
-    shift
-    exec "$program" --no-defaults -h "$PRIMARY_HOST" -P "$PRIMARY_PORT" -u admin --ssl --disable-ssl-verify-server-cert \
+# Runs a client program against another member: HOST PORT PROGRAM OPTION...
+on_member() (
+    member_host=$1 member_port=$2 program=$3
+    shift 3
+    exec "$program" --no-defaults -h "$member_host" -P "$member_port" -u admin --ssl --disable-ssl-verify-server-cert \
         ${PRIMARY_CA:+"--ssl-ca=$PRIMARY_CA" --ssl-verify-server-cert} "$@"
 )
+
+# shellcheck disable=SC2153 # The agent sets PRIMARY_HOST.
+remotely() { on_member "$PRIMARY_HOST" "$PRIMARY_PORT" "$@"; }
 
 # A primary of version 1 has no second port, and a firewall may block it.
 choose_primary_port() {
@@ -124,6 +129,7 @@ requires_tls() {
 start() {
     trap 'kill "$server" 2>/dev/null; wait "$server" && archive_logs all; exit' TERM INT
     keep_archiving &
+    keep_sending_copies &
     while :; do
         if [ -d db.ready ]; then rm -rf db && mv db.ready db; fi
         sh "$HOLDFAST_FILES/run.sh" run_server &
@@ -466,6 +472,12 @@ follow() {
         sql 'stop slave; reset slave all'
         [ "$HOLDFAST_TAIL" = unacknowledged ] || set_aside
     fi
+    if copy_any_replica; then
+        set_start_position
+        ! attach || return 0
+        sql 'stop slave; reset slave all'
+    fi
+    rm -rf db.new
     echo "copying the primary at $PRIMARY_HOST:$PRIMARY_PORT"
     dump_all remotely --gtid --master-data >copy.sql
     replace_data copy.sql

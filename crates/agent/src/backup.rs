@@ -88,6 +88,7 @@ pub fn part_of(assignment: &v1::GroupAssignment) -> v1::BackupPartRequest {
         backup: task.map(|task| task.backup.clone()).unwrap_or_default(),
         component: assignment.component.clone(),
         shard: assignment.shard,
+        shards: task.map_or(0, |task| task.initial_shards),
         ..v1::BackupPartRequest::default()
     }
 }

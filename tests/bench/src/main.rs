@@ -203,8 +203,10 @@ enum Part {
     AllServices,
     /// Failover and throughput of Redis and PostgreSQL, compared with Sentinel, Patroni and HAProxy. Needs root.
     Stateful,
-    /// Failovers beside other users, online changes, PgBouncer, a major upgrade and a long archive; needs root.
+    /// Failovers beside other users, online changes, PgBouncer and a major upgrade; needs root.
     Databases,
+    /// Backups and restores of 5 GB of PostgreSQL, compared with pgBackRest; needs root.
+    Backups,
     /// `pgbench` and `redis-benchmark` through the load balancer, with TLS against plaintext; needs root.
     Encryption,
     /// The cost of events in the service of `fleet`, and in one that is ten times as large.
@@ -324,6 +326,7 @@ impl Part {
             Part::Balancer => measure::services::balancer::run(options).await,
             Part::Stateful => measure::stateful::run(options).await,
             Part::Databases => measure::stateful::run_databases(options).await,
+            Part::Backups => measure::stateful::run_backups(options).await,
             Part::Encryption => measure::stateful::run_encryption(options).await,
             Part::Scale => measure::services::scale::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,

@@ -70,9 +70,12 @@ class Cluster(PatientSandbox):
         super().__exit__(failure)
 
     def start(self, nodes: int, partitions: int, *arguments: str) -> None:
-        self.cluster(
-            nodes, partitions, f"--set=snapshots.repository=file://{self.dir}/repository", *arguments
-        )
+        # The log archive would take sets by itself.
+        repository = [
+            f"--set=snapshots.repository=file://{self.dir}/repository",
+            "--set=snapshots.archive=false",
+        ]
+        self.cluster(nodes, partitions, *repository, *arguments)
 
     def url(self, path: str = "", node: int = 0) -> str:
         return f"http://{self.controllers[node].http}/console{path}"

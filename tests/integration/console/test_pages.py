@@ -244,6 +244,7 @@ class Application(ConsoleTest):
         cls.cluster.apply(sleeper("worker", instances=1))
         cls.cluster.apply('name = "report"\ncommand = ["true"]\ntask.schedule = "0 3 29 2 *"')
         cls.cluster.apply('name = "front"\nimage = "front:1.4"')
+        cls.cluster.apply('name = "files"\ncommand = ["sleep", "600"]\nvolume = {}')
         cls.cluster.output("task", "run", "report", "--wait")
 
     def test_every_link_leads_to_a_sound_page(self) -> None:
@@ -258,6 +259,14 @@ class Application(ConsoleTest):
     def test_an_instance_shows_its_usage(self) -> None:
         self.open("/services/default/worker/instances")
         self.expect_row("ready", "0.00", "iB")
+
+    def test_a_service_with_data_shows_what_can_be_restored(self) -> None:
+        until(
+            "it is backed up",
+            lambda: self.cluster.json("service", "describe", "files")["coverage"]["gap"] == "",
+        )
+        self.open("/services/default/files/instances")
+        self.expect("Restorable to", "ago", "No drill yet")
 
     def test_a_service_shows_its_image(self) -> None:
         self.open("/services/default/front/instances")

@@ -30,7 +30,7 @@ def parse_arguments() -> argparse.Namespace:
     measure = commands.add_parser("bench", parents=[common], help="print benchmark samples as JSON")
     measure.add_argument("--rounds", type=int, default=3)
     measure.add_argument("--etcd", default="etcd", help="the store for Patroni")
-    parts = (*bench.PARTS, *bench.DATABASE_PARTS, bench.ENCRYPTION_PART)
+    parts = (*bench.PARTS, *bench.DATABASE_PARTS, *bench.BACKUP_PARTS, bench.ENCRYPTION_PART)
     measure.add_argument("--only", action="append", choices=parts, help="only this part; repeatable")
     return parser.parse_args()
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.compat.harness import output, spawn, until
 from tests.integration.databases import PASSWORD, Address, Database, MariaDb, Postgres, SynchronousRedis
 from tests.integration.encryption import bench as encryption
-from tests.integration.failover import operations, peers
+from tests.integration.failover import backups, operations, peers
 from tests.integration.failover.cluster import Cluster, Group, parse_address
 from tests.integration.failover.hosts import Network, log, send_signal
 from tests.integration.failover.peers import WRITE_PAUSE_S, WRITE_TIMEOUT_S
@@ -26,7 +26,9 @@ from tests.integration.load import Writer
 
 PARTS = ("redis", "throughput", "sentinel", "postgres", "archive", "patroni")
 # Those of `ONLY=databases`.
-DATABASE_PARTS = ("busy", "changes", "upgrade", "planning")
+DATABASE_PARTS = ("busy", "changes", "upgrade")
+# Those of `ONLY=backups`.
+BACKUP_PARTS = ("pgbackrest", "planning")
 # That of `ONLY=encryption`.
 ENCRYPTION_PART = "encryption"
 # Faults that are over quickly are repeated this often in each round.
@@ -200,6 +202,9 @@ def run(network: Network, binary: Path, etcd: str, rounds: int, parts: list[str]
     if ENCRYPTION_PART in parts:
         for name, rate in encryption.samples(binary, rounds):
             bench.add(name, rate)
+    if "pgbackrest" in parts:
+        for name, figure in backups.samples(binary, rounds):
+            bench.add(name, figure)
     print(json.dumps(bench.samples))
 
 

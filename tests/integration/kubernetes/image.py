@@ -74,7 +74,16 @@ def copy_mariadb(root: Path) -> None:
     """Adds Debian's MariaDB. Its user has the ID that it has in the stock image."""
     clients = sorted(Path("/usr/bin").glob("mariadb*"))
     programs = [path for path in clients if path.name in MARIADB_PROGRAMS.split()]
-    tools = [*SHELL_TOOLS.split(), *POSTGRES_TOOLS.split(), "expr", "hostname", "uname", "chown", "getconf"]
+    tools = [
+        *SHELL_TOOLS.split(),
+        *POSTGRES_TOOLS.split(),
+        "expr",
+        "hostname",
+        "split",
+        "uname",
+        "chown",
+        "getconf",
+    ]
     copy_files(root, tools, [Path("/usr/share/mysql"), Path("/usr/lib/mysql")])
     for path in [*programs, *map(Path, MARIADB_OTHERS)]:
         copy_files(root, [path])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 import signal
 import time
+from pathlib import Path
 
 from tests.compat.harness import output, run, skip, until
 from tests.integration.databases import DATABASES
@@ -174,6 +176,21 @@ class VolumeTest(BackupCase):
         self.assertEqual(str((new / "link").readlink()), "/nowhere")
         self.assertEqual([(data / "later").exists() for data in (old, new)], [True, False])
         self.assertIn("default/files", self.sandbox.output("status"))
+
+    def test_backup_and_restore_need_no_copy_on_disk_or_in_memory(self):
+        self.deploy(0)
+        self.limit_disk("1G")
+        self.sandbox.output("service", "apply", self.sandbox.write("files.toml", FILES), "--wait")
+        with (self.data() / "file").open("wb") as file:
+            for _ in range(700):
+                file.write(random.randbytes(1 << 20))
+        digest = output("cksum", self.data() / "file").split()[:2]
+        self.sandbox.output("service", "backup", "create", "files", "--wait")
+        (self.data() / "file").unlink()
+        self.restore("files")
+        self.assertEqual(output("cksum", self.data() / "file").split()[:2], digest)
+        status = Path(f"/proc/{self.sandbox.hosts['host-1'].child.pid}/status").read_text()
+        self.assertLess(int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]), 250_000)
 
     def test_instance_that_fills_the_disk_is_stopped_until_the_reserve_is_free(self):
         self.deploy(0)

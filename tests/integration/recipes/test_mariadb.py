@@ -9,7 +9,7 @@ import subprocess
 
 from tests.compat.harness import checked, run, until
 from tests.integration.databases import PASSWORD
-from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in
+from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in, edit
 
 ENVIRONMENT = {"PATH": os.environ["PATH"], "MYSQL_PWD": PASSWORD}
 
@@ -125,6 +125,25 @@ class MariaDbTest(RecipeTest):
         self.assertEqual(self.query("select count(*) from shop.writes"), ["1"])
         self.deployment.start_stopped()
         service.settle()
+
+    def test_new_member_gets_the_files_of_a_replica(self) -> None:
+        self.query("create table shop.blobs (id int primary key, data blob)")
+        self.query("use shop; insert into blobs select seq, random_bytes(1000) from seq_1_to_30000")
+        self.query("insert into shop.writes values (1)")
+        old = self.service.members()
+        self.assertEqual(self.service.update(edit(self.text, "instances = 3", "instances = 4")).returncode, 0)
+        self.service.settle()
+        (new,) = (member for member in self.service.members() if member.id not in [it.id for it in old])
+        log = self.service.command("logs", "--instance", new.id, "--lines", 10000)
+        self.assertIn("copying the files of the replica", log)
+        self.assertNotIn("copying the primary", log)
+        self.assertEqual(
+            self.query("checksum table shop.blobs", new), self.query("checksum table shop.blobs")
+        )
+        self.service.command("switchover", "--to", new.id)
+        self.query("insert into shop.writes values (2)")
+        self.await_rows(2)
+        until("the pieces are removed", lambda: not list(self.deployment.dir.glob("host-*/**/copies/*")))
 
     def test_replica_that_cannot_apply_the_log_is_copied_again(self) -> None:
         broken = self.service.replicas()[0]

@@ -39,6 +39,11 @@ volume: {}
 ports: { http: 0 }
 readiness: { http: / }
 traffic: { listen: ["127.0.0.1:8081"] }
+---
+name: scratch
+command: [sleep, infinity]
+volume: {}
+backup: false
 """
 APPLICATION = f"""
 name: migrate{SHOP % "migrate"}task: {{}}
@@ -86,7 +91,8 @@ class RestoreTest(SetupTest):
         return printed
 
     def gaps(self):
-        return {it["service"]: it["gap"] for it in self.one.json("status")["backups"]}
+        listed = self.one.json("status")["backups"]
+        return {it["service"]: it["gap"] for it in listed if it["service"] != "default/scratch"}
 
     def test_shop_returns_with_one_command_on_each_host(self):
         self.start_s3()
@@ -130,5 +136,9 @@ class RestoreTest(SetupTest):
         promised = {order for order, second in written if int(second) < lost_at - ARCHIVED_WITHIN_S}
         self.assertTrue(promised)
         self.assertEqual(promised - stored, set())
+        # A service without a backup never serves an empty volume.
+        self.assertEqual([it["state"] for it in one.json("instance list scratch")["instances"]], ["lost"])
+        self.assert_fails(one, "holdfast status --check", "default/scratch: its data was lost")
+        one.shell("holdfast service delete scratch --yes")
         self.wait_healthy(one, ["one", "two", "three"])
         until("every service has a new backup", lambda: self.gaps() == covered)

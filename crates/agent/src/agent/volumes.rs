@@ -87,8 +87,10 @@ impl Volumes {
 
     /// Why an instance must not run, if its volume is filling the disk.
     pub fn objection(&self, instance: InstanceView<'_>) -> Option<String> {
-        let objection = self.reserve.objection((instance.key.0, instance.directory()));
-        objection.filter(|_| !instance.is_sandboxed)
+        if instance.is_sandboxed {
+            return None;
+        }
+        self.reserve.objection((instance.key.0, instance.directory()))
     }
 
     /// Returns the status of a service's directories.

@@ -107,7 +107,7 @@ impl Sandbox {
                 data: bytes,
                 is_stderr,
             } = output.map_err(|status| with_tail(status.message().to_owned(), &tail))?;
-            if let Some(writer) = data.as_mut().filter(|_| !is_stderr) {
+            if !is_stderr && let Some(writer) = &mut data {
                 writer
                     .write_all(&bytes)
                     .await

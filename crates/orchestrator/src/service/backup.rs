@@ -44,7 +44,7 @@ impl Service {
                         operation: started.id,
                     });
                     match service.write(&space, cancel).await {
-                        // It may have ended meanwhile.
+                        // The backup may have ended since it was read.
                         Ok(_) | Err(ServerError::Refused(_)) => {}
                         Err(error) => return Err(error),
                     }

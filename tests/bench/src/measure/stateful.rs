@@ -76,12 +76,11 @@ The hosts and the client are those of `stateful`. A primary's host is cut off, i
 hold a transaction with a long query on every member, change session defaults and run DDL that blocks the replicas' replay. \
 Eight sessions commit every 50 ms while a user is added, `hba` changes and that user's password is rotated, and through \
 PgBouncer during a switchover; a session that gets any error counts as dropped. An upgrade takes one table of 1 GB from \
-PostgreSQL 15 to 18, and its pause is the longest gap between commits, each of which needs a standby. A restore to the latest \
-time is planned in a repository that is a directory, to which empty segments from before the base backup were added. \
+PostgreSQL 15 to 18, and its pause is the longest gap between commits, each of which needs a standby. \
 Command: `make bench ONLY=databases`, as root.";
 
 #[rustfmt::skip]
-const DATABASE_ROWS: [(&str, Figure); 8] = {
+const DATABASE_ROWS: [(&str, Figure); 6] = {
     use Figure::{Largest, Median, Ratio};
     [
         ("PostgreSQL failover beside other users, relative to idle", Ratio("postgres busy", "postgres idle")),
@@ -90,6 +89,32 @@ const DATABASE_ROWS: [(&str, Figure); 8] = {
         ("sessions dropped by online changes, worst round", Largest("dropped by change", "")),
         ("sessions dropped by a switchover through PgBouncer, worst round", Largest("dropped by switchover", "")),
         ("major upgrade of 1 GB, pause", Median("upgrade pause", "s")),
+    ]
+};
+
+const BACKUPS_NOTE: &str = "\
+One instance of the recipe holds a table of 5 GB with an index, in a cluster with TLS and a keyring, so its backups are \
+encrypted. pgBackRest backs up a second server with a copy of those files, without encryption. Both repositories are empty \
+directories on the data's disk, and the systems take turns. A restore lasts until the copy accepts writes. The agent's \
+memory is its peak during a backup and a restore, and the disk is the growth of its directory during a backup. A restore \
+to the latest time is planned in an archive to which empty segments from before the base backup were added. \
+Command: `make bench ONLY=backups`, as root.";
+
+#[rustfmt::skip]
+const BACKUP_ROWS: [(&str, Figure); 13] = {
+    use Figure::{Largest, Median, Ratio};
+    [
+        ("size of the database", Median("size", "GB")),
+        ("full backup", Median("holdfast backup", "s")),
+        ("full backup, speed relative to pgBackRest's defaults", Ratio("default backup", "holdfast backup")),
+        ("full backup, speed relative to pgBackRest with zstd and two processes", Ratio("tuned backup", "holdfast backup")),
+        ("restore of that backup", Median("holdfast restore", "s")),
+        ("restore, speed relative to pgBackRest's defaults", Ratio("default restore", "holdfast restore")),
+        ("restore, speed relative to pgBackRest with zstd and two processes", Ratio("tuned restore", "holdfast restore")),
+        ("upload after appending 1% of the rows, share of a full backup", Median("incremental", "%")),
+        ("local disk that a backup uses, worst round", Largest("holdfast disk", "MB")),
+        ("the agent's memory", Median("holdfast memory", "MB")),
+        ("the agent's memory, relative to a tenth of the data", Ratio("holdfast memory", "small memory")),
         ("planning a restore among 500 segments", Median("plan among 500", "s")),
         ("planning a restore among 500,000 segments, relative", Ratio("plan among 500000", "plan among 500")),
     ]
@@ -131,12 +156,20 @@ pub async fn run_databases(options: &Options) -> anyhow::Result<Section> {
         "--only=busy",
         "--only=changes",
         "--only=upgrade",
-        "--only=planning",
     ];
     Ok(Section {
         title: "Databases in use".to_string(),
         note: DATABASES_NOTE.to_string(),
         rows: measure(options, &parts, DATABASE_ROWS).await?,
+    })
+}
+
+/// Like [`run`], for the backups of a database.
+pub async fn run_backups(options: &Options) -> anyhow::Result<Section> {
+    Ok(Section {
+        title: "Backups of a database".to_string(),
+        note: BACKUPS_NOTE.to_string(),
+        rows: measure(options, &["--only=pgbackrest", "--only=planning"], BACKUP_ROWS).await?,
     })
 }
 

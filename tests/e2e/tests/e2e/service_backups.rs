@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::cli::Cli;
 use e2e::daemon::Daemon;
 use e2e::{Cluster, until};
+use holdfast_client::{Client, Options, v1};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHARDS: usize = 4;
@@ -245,6 +246,18 @@ async fn restore_rejects_conflicts_and_corrupt_parts() -> Result<()> {
         1,
         &["a backup ID has the form"],
     )?;
+
+    // The controllers check that too, for callers of the API.
+    let client = Client::new(fixture.cluster.endpoints(), Options::default())?;
+    let request = v1::BackupPartRequest {
+        backup: backup.clone(),
+        component: "db".to_owned(),
+        shards: 3,
+        ..Default::default()
+    };
+    let download = async { client.download_backup_part(request).await?.next().await };
+    let refusal = download.await.err().context("the part was sent")?;
+    ensure!(refusal.to_string().contains("has 4 shards of db"), "{refusal}");
 
     let objects = fixture.objects(&backup)?;
     let chunk = objects

@@ -35,7 +35,7 @@ pub(super) fn pack(home: &Path, output: impl Write) -> io::Result<()> {
     builder.finish()
 }
 
-/// Appends what is at `path` under `name`. Leaves out sockets, pipes and devices, and whatever has been deleted meanwhile.
+/// Appends what is at `path` under `name`. Leaves out sockets, pipes and devices, and files that are deleted during the walk.
 fn pack_entry(builder: &mut Builder<impl Write>, path: &Path, name: &Path) -> io::Result<()> {
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
     let opened = fs::symlink_metadata(path).and_then(|metadata| {

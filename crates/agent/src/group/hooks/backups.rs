@@ -60,7 +60,7 @@ impl HookRunner {
             }
             let (writer, output) = tokio::io::duplex(MESSAGE_BYTES);
             let run = async move {
-                if let Some(sandbox) = self.sandbox.clone().filter(|_| is_streamed) {
+                if is_streamed && let Some(sandbox) = self.sandbox.clone() {
                     invocation.runner = Some(Arc::new(Streaming::dump(sandbox, writer)));
                     return self.run_dump(input, invocation).await;
                 }

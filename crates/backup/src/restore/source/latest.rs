@@ -1,8 +1,8 @@
-//! The source of a restore that is told no point, and the backups that go with a cluster whose hosts are lost too.
+//! The default source of a restore, and the backups of services that go with it.
 
 use env::Env;
 use proto::v1;
-use repository::{Keys, Repository};
+use repository::{Cause, Keys, Repository};
 use types::ClusterId;
 
 use super::{RestoreSource, SetSelector};
@@ -20,6 +20,8 @@ impl RestoreSource {
         match RestoreSource::from_archive(repository, url, scope, u64::MAX, None).await {
             Ok(replayed) if replayed.wall_ms() >= set.wall_ms() => Ok(replayed),
             Ok(_) | Err(RestoreError::NotCovered { .. }) => Ok(set),
+            // The latest set is readable, so only older ones can have a retired key.
+            Err(RestoreError::Repository(error)) if matches!(error.cause, Cause::MissingKey(_)) => Ok(set),
             Err(error) => Err(error),
         }
     }

@@ -55,6 +55,33 @@ fn data_of_a_lost_host_is_retained_from_its_return_and_then_erased() {
 }
 
 #[test]
+fn replacement_of_an_instance_that_was_loading_a_backup_loads_it_too() {
+    let mut world = World::new();
+    world.has_data = true;
+    world.apply("good", |spec| {
+        stateful(1)(spec);
+        spec.restore_from = "default/old/20260301T120000Z-1".to_owned();
+    });
+    // An agent receives an order only with the next step, so each instance is seen before it has run.
+    let next_placed = |world: &mut World, after: u64| {
+        let placed = (0..1000).find_map(|_| {
+            world.advance(500);
+            world.plan();
+            let mut instances = world.records().instances.into_iter();
+            instances.find(|instance| instance.id > after && instance.host != 0)
+        });
+        placed.expect("an instance is placed")
+    };
+    let first = next_placed(&mut world, 0);
+    world.remove_host(first.host);
+    let second = next_placed(&mut world, first.id);
+    assert!(world.records().volume_to_load(&second).is_some());
+    world.settle();
+    let pending = world.records().service.restore.map(|restore| restore.ordinals);
+    assert_eq!((world.ready(), pending), (1, Some(vec![])));
+}
+
+#[test]
 fn attach_swaps_a_retained_volume_for_the_current_one() {
     let mut world = running(|spec| spec.update.max_surge = 1);
     let original = attached(&world)[0];

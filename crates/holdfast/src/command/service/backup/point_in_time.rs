@@ -67,7 +67,7 @@ fn archive_end_ms(backup: &v1::Backup) -> Option<u64> {
         .min()
 }
 
-/// Whether `wall_ms` has passed so recently that the log of that time may still be on its way to the archive.
+/// Whether `wall_ms` has passed so recently that the log of that time may not be archived yet.
 pub fn is_being_archived(backup: &v1::Backup, wall_ms: u64, now_ms: u64) -> bool {
     archive_end_ms(backup).is_some_and(|end_ms| end_ms < wall_ms)
         && now_ms
