@@ -9,11 +9,12 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
-from tests.compat.harness import free_address, output, until
+from tests.compat.harness import checked, free_address, output, run, until
 from tests.integration.databases import Postgres
 from tests.integration.encryption.cluster import SecureDeployment
-from tests.integration.recipes.deployment import Service, built_in, edit
+from tests.integration.recipes.deployment import Deployment, Service, built_in, edit
 
 Samples = Iterator[tuple[str, float]]
 # With its index entry, a row takes 250 bytes. gzip halves it.
@@ -36,7 +37,7 @@ def timed(action: Callable[[], object]) -> float:
 class Managed:
     """One instance of the recipe, which is backed up only on request."""
 
-    def __init__(self, deployment: SecureDeployment) -> None:
+    def __init__(self, deployment: Deployment) -> None:
         text = built_in("postgres", "roles.acks = 0", 'settings.max_wal_size = "1GB"')
         text = edit(
             edit(text, "instances = 3", "instances = 1"), 'name = "db"', 'name = "db"\nbackup = false'
@@ -57,7 +58,7 @@ class Managed:
         self.query("vacuum (freeze) orders")
         self.query("checkpoint")
 
-    def backups(self) -> list[dict]:
+    def backups(self) -> Any:
         return self.sandbox.json("service", "backup", "list", "db")["backups"]
 
     def disk_bytes(self) -> int:
@@ -125,7 +126,7 @@ class PgBackRest:
         self.control("db", "start")
 
     def run(self, *command: object) -> str:
-        return output("runuser", "-u", "postgres", "--", *command, cwd=self.dir)
+        return checked(run("runuser", "-u", "postgres", "--", *command, cwd=self.dir))
 
     def control(self, data: str, *arguments: str) -> None:
         self.run(self.programs / "pg_ctl", "-D", data, "-l", f"{data}.log", *arguments)
