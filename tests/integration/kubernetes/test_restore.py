@@ -12,6 +12,7 @@ from tests.integration.kubernetes.installed import INSTANCES, OWN, PSQL, Install
 from tests.integration.recipes.clients import Postgres
 
 POD = f'kubernetes = {{ image = "{IMAGE}", image_pull_policy = "Never" }}'
+NO_FINALIZERS = '--patch={"metadata": {"finalizers": null}}'
 SERVICES = {
     "db": '[components.postgres]\nrecipe = "postgres"\npassword = "password"\n'
     f"instances = 1\nroles.acks = 0\n{POD}",
@@ -55,9 +56,14 @@ class RestoreTest(InstalledTest):
         keyring = base64.b64decode(cluster.get(OWN, "secret", "holdfast-keyring")["data"]["keyring"]).decode()
 
         cluster.helm("uninstall", "holdfast", OWN, "--no-hooks")
-        cluster.kubectl(INSTANCES, "delete", "pods", "--all", "--force")
-        cluster.kubectl("delete", "namespace", "holdfast", "holdfast-instances", "--ignore-not-found")
-        cluster.kubectl("create", "namespace", "holdfast")
+        for namespace in [OWN, INSTANCES]:
+            objects = cluster.kubectl(
+                namespace, "get", "pods,pvc,cm,secrets,svc,leases", "--output=name"
+            ).split()
+            for name in objects:
+                cluster.attempt(namespace, "delete", name, "--wait=false")
+                cluster.attempt(namespace, "patch", name, "--type=merge", NO_FINALIZERS)
+            until("its Pods are gone", lambda it=namespace: not cluster.get(it, "pods,pvc")["items"])
         file = sandbox.dir / sandbox.write("keyring", keyring)
         cluster.kubectl(OWN, "create", "secret", "generic", "restored-keyring", f"--from-file={file}")
         self.install("--set=controller.keyringSecret=restored-keyring,controller.restore=latest")
