@@ -62,15 +62,22 @@ spool_logs() {
     done
 }
 
-put_in_spool() {
-    range=$({ mariadb-binlog --no-defaults --skip-gtid-strict-mode --base64-output=decode-rows "$1" || echo failed; } | awk '
+# Prints LAST-BEFORE for the transactions that mariadb-binlog selects with these arguments, or nothing if there are none.
+range_of_log() {
+    { read_log --base64-output=decode-rows "$@" || echo failed; } | awk '
         after_position && match($0, /^#[0-9]+ .*\tGTID 0-[0-9]+-[0-9]+/) {
             last = substr($0, 1, RLENGTH)
             sub(/.*-/, "", last)
             if (first == "") first = last
         }
         { after_position = /^# at [0-9]+$/ }
-        END { if ($0 == "failed") exit 1; if (last != "") printf "%020.0f-%.0f", last, first - 1 }') || return
+        END { if ($0 == "failed") exit 1; if (last != "") printf "%020.0f-%.0f", last, first - 1 }'
+}
+
+read_log() { TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode "$@"; }
+
+put_in_spool() {
+    range=$(range_of_log "$1") || return
     [ -n "$range" ] || return 0
     mkdir -p "$spool" && rm -f "$spool"/.piece* || return
     { gzip -1 -c "$1" || echo >"$spool/.piece_failed"; } | split -b $PIECE_SIZE -a 4 --numeric-suffixes=1 - "$spool/.piece" || return
@@ -164,14 +171,14 @@ next_log() {
         }'
 }
 
-# Replays the transactions after a position. They are logged again, which shows how far each log has got.
+# Replays the transactions after a position. They are not logged, because CREATE TABLE ... SELECT would then take two GTIDs.
 replay_archive() {
     open_archive
     applied=$1 term=0
-    set --
-    [ "$HOLDFAST_RESTORE_TO" = latest ] || set -- "--stop-datetime=$(date -u -d "@$((${HOLDFAST_RESTORE_TO%???} + 1))" '+%F %T')"
+    stop_time=
+    [ "$HOLDFAST_RESTORE_TO" = latest ] || stop_time=$(date -u -d "@$((${HOLDFAST_RESTORE_TO%???} + 1))" '+%F %T')
     packet_limit=$(sql 'select @@global.max_allowed_packet')
-    sql "set global max_allowed_packet = 1073741824, global gtid_slave_pos = ''"
+    sql "set global max_allowed_packet = 1073741824, global gtid_slave_pos = ''; reset master"
     while next=$(next_log "$applied" "$term") && [ -n "$next" ]; do
         [ "$next" != gap ] || fail "the archive has a gap after transaction $applied; restore to an earlier time"
         read -r name pieces stop term <<END
@@ -181,13 +188,11 @@ END
             cat "$(archived "$piece")"
             release_archived "$piece"
         done | gzip -dc >replayed.bin
-        sql 'reset master'
-        {
-            TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode --start-position="0-1-$applied" --stop-position="0-1-$stop" \
-                "$@" replayed.bin && rm replayed.bin
-        } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
+        set -- --start-position="0-1-$applied" --stop-position="0-1-$stop" ${stop_time:+"--stop-datetime=$stop_time"} replayed.bin
+        range=$(range_of_log "$@")
+        { read_log --disable-log-bin "$@" && rm replayed.bin; } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
         [ ! -e replayed.bin ] || fail "cannot read $name"
-        applied=$(sequence_number "$(sql 'select @@gtid_binlog_pos')")
+        [ -z "$range" ] || applied=$(echo "${range%-*}" | sed 's/^0*//')
         [ "$applied" != "$stop" ] || continue
         [ "$HOLDFAST_RESTORE_TO" != latest ] || fail "the replay of $name has ended before transaction $stop"
         break

@@ -47,7 +47,7 @@ put_in_spool() {
     sync "$spool"
 }
 
-# A backup is an uncompressed tar stream of the data directory, with its WAL, and with each tablespace in place of its link.
+# A backup is an uncompressed tar stream of the data directory, with its WAL. With tablespaces, it holds one tar file for each.
 dump() {
     read -r spool <"$HOLDFAST_FILES/spool"
     if [ -n "$spool" ]; then
@@ -72,15 +72,9 @@ stream_base() {
 
 # pg_basebackup writes several tablespaces only to a directory.
 dump_with_tablespaces() {
-    set --
-    while read -r oid location; do
-        set -- "$@" --tablespace-mapping "$(tablespace_mapping "$location" "$HOLDFAST_DATA/dump/$oid")"
-    done <<END
-$tablespaces
-END
     trap 'rm -rf dump' EXIT
-    pg_basebackup -d "$LOCAL user=postgres" -D dump/base --checkpoint fast --no-manifest --no-sync "$@"
-    tar -C dump/base -chf - . >"$HOLDFAST_BACKUP_FILE"
+    pg_basebackup -d "$LOCAL user=postgres" -D dump --format tar --checkpoint fast --no-manifest --no-sync
+    tar -C dump -cf - . >"$HOLDFAST_BACKUP_FILE"
 }
 
 load() {
@@ -97,7 +91,7 @@ load() {
         # The example file postgres.toml of earlier releases wrote only base.tar.gz.
         tar -xzf "$HOLDFAST_BACKUP_FILE" -C pgdata.new
     fi
-    [ ! -e pgdata.new/base.tar.gz ] || unpack_members
+    unpack_members
     chmod 700 pgdata.new
     for directory in pgdata.new/pg_tblspc/*; do
         # shellcheck disable=SC2015 # Either failure is meant.
@@ -135,9 +129,9 @@ check() {
 
 # Before version 3 of this recipe, a backup held base.tar.gz, pg_wal.tar.gz and an OID.tar.gz for each tablespace.
 unpack_members() {
-    for member in pgdata.new/base.tar.gz pgdata.new/pg_wal.tar.gz pgdata.new/[0-9]*.tar.gz; do
+    for member in pgdata.new/base.tar* pgdata.new/pg_wal.tar* pgdata.new/[0-9]*.tar*; do
         [ -e "$member" ] || continue
-        name=$(basename "$member" .tar.gz)
+        name=$(basename "${member%%.tar*}")
         case $name in
             base) directory=pgdata.new ;;
             pg_wal) directory=pgdata.new/pg_wal ;;
@@ -145,7 +139,7 @@ unpack_members() {
         esac
         mkdir -p "$directory"
         chmod 700 "$directory"
-        tar -xzf "$member" -C "$directory"
+        tar -xf "$member" -C "$directory"
         rm "$member"
     done
 }

@@ -1,12 +1,14 @@
 //! Schedules a service's backups, and follows those of plain volumes. `components::summary` follows those of groups.
 
-use service_machine::{Desired, Health, InstanceState, Operation, OperationState, instance_name};
+use service_machine::{Desired, Health, InstanceState, Operation, OperationState, Spec, instance_name};
 
 use crate::driver::Snapshot;
 use crate::services::{ServiceInput, ServicePlan};
 
 /// Delay before a failed backup is repeated.
 const RETRY_MS: u64 = 10 * 60 * 1000;
+/// The shortest interval of the default schedule. See [`interval_ms`].
+const FIRST_INTERVAL_MS: u64 = 10 * 60 * 1000;
 /// Failures of one part after which a backup has failed.
 pub(crate) const DUMP_ATTEMPTS: u32 = 3;
 /// How long a backup waits for an instance that does not begin its part.
@@ -46,15 +48,28 @@ fn next_backup_ms(snapshot: Snapshot<'_>, every_ms: u64) -> u64 {
         Some(last) if last.state() == OperationState::Failed => {
             last_ms.saturating_add(every_ms.min(RETRY_MS))
         }
-        Some(_) => last_ms.saturating_add(every_ms),
+        Some(_) => {
+            let age_ms = last_ms.saturating_sub(all.service.created_wall_ms);
+            last_ms.saturating_add(interval_ms(snapshot.spec, every_ms, age_ms))
+        }
         None => 0,
     }
+}
+
+/// The time until the next backup, after one that was taken at this age of the service. The first one has no data yet, so without
+/// an archive the default schedule starts with short intervals, and doubles them.
+fn interval_ms(spec: &Spec, every_ms: u64, age_ms: u64) -> u64 {
+    let is_configured = spec.backup.as_ref().is_some_and(|policy| policy.every_ms != 0);
+    if is_configured || spec.archive_retention_ms().is_some() {
+        return every_ms;
+    }
+    age_ms.max(FIRST_INTERVAL_MS).min(every_ms)
 }
 
 /// The last time at which earlier backups stopped being a base for the present: a restore, a new archive, other shards or volumes.
 fn uncovered_since_ms(snapshot: Snapshot<'_>) -> u64 {
     let Snapshot { all, spec, .. } = snapshot;
-    let layout = |spec: &service_machine::Spec| {
+    let layout = |spec: &Spec| {
         let volumes = spec.has_plain_volumes().then_some(spec.scaling.min);
         (spec.archive_retention_ms().is_some(), spec.shard_count(), volumes)
     };
@@ -164,4 +179,21 @@ fn volume_progress(
         }
     }
     Ok((done, total))
+}
+
+#[cfg(test)]
+mod tests {
+    use service_machine::backup::DEFAULT_INTERVAL_MS;
+
+    use super::*;
+
+    #[test]
+    fn the_default_schedule_doubles_its_interval_up_to_a_day() {
+        let next = |age_ms: &u64| Some(age_ms + interval_ms(&Spec::default(), DEFAULT_INTERVAL_MS, *age_ms));
+        let minutes: Vec<u64> = std::iter::successors(Some(0), next)
+            .map(|ms| ms / 60_000)
+            .take(11)
+            .collect();
+        assert_eq!(minutes, [0, 10, 20, 40, 80, 160, 320, 640, 1280, 2560, 4000]);
+    }
 }

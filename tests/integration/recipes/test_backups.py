@@ -77,6 +77,9 @@ class DatabaseTest(BackupCase):
 
     def check_restores_in_place(self):
         self.write(1, 2)
+        # MariaDB logs this as one transaction, and replays it as two.
+        table = self.kind.table
+        self.call(lambda database: database.query(f"create table {table}_copy as select * from {table}"))
         self.service.command("switchover")
         self.service.settle()
         self.write(3)
@@ -225,6 +228,7 @@ class VolumeTest(BackupCase):
         )
         instances = self.sandbox.json("instance", "list", "files")["instances"]
         self.assertNotIn("ready", [instance["state"] for instance in instances])
+        self.assertIn("default/files: it is down until", self.sandbox.run("status", "--check").stdout)
 
     def test_every_listed_backup_restores_after_kills_during_backups_and_collections(self):
         self.start(f"{FILES}backup = {{ keep = 3 }}\n")

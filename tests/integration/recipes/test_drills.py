@@ -28,6 +28,7 @@ class DrillTest(PostgresCase):
 
     def test_drill_finds_a_damaged_backup_and_erases_only_its_copy(self) -> None:
         service = self.start()
+        self.sandbox.output("service", "backup", "delete", service.await_backup(), "--yes")
         self.assertIn("has no backup", self.drill().stderr)
         service.backup()
         result = self.drill()
@@ -36,7 +37,7 @@ class DrillTest(PostgresCase):
         self.assertEqual(self.gauge("drill_failed"), ["0"])
         self.await_cleanup()
 
-        files = [path for path in (self.deployment.dir / "repository/backups").rglob("*") if path.is_file()]
+        files = self.deployment.dir.glob("repository/backups/*/*/service-first/chunks/*")
         with max(files, key=lambda path: path.stat().st_size).open("r+b") as part:
             part.seek(100_000)
             part.write(b"damage")

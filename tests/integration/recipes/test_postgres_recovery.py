@@ -162,12 +162,12 @@ class RecoveryTest(PostgresCase):
 
         warning, text = restore("earlier", utc(before))
         self.assertIn("earlier TLS settings", warning)
-        self.assertNotIn("all reject", text)
+        self.assertNotIn("host all all all reject", text)
         self.load.stop()
         service.command("delete", "--yes", "--wait")
         self.deployment.services.remove(service)
         _, text = restore("latest", "latest")
-        self.assertIn("all reject", text)
+        self.assertIn("host all all all reject", text)
         self.assertNotIn("typo", text)
 
     def test_waiting_for_a_restore_outlasts_the_rotation_of_a_secret(self) -> None:

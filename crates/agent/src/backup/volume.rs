@@ -1,6 +1,8 @@
 //! Backs up and restores a plain volume, as a tar stream of the instance's data directory and its image's volumes.
 
-mod tree;
+mod pack;
+mod unpack;
+mod xattrs;
 
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
@@ -78,7 +80,7 @@ impl VolumeTask {
         // If the upload ends, so does this, with a broken pipe.
         let packing = self.transfer.blocking(move || {
             let mut writer = BufWriter::with_capacity(MESSAGE_BYTES, writer);
-            tree::pack(&home, &mut writer)?;
+            pack::pack(&home, &mut writer)?;
             writer.flush().map(|()| String::new())
         });
         Ok(Dump {
@@ -118,7 +120,7 @@ impl VolumeTask {
         let home = self.home.clone();
         let unpacking = self
             .transfer
-            .blocking(move || tree::unpack(&home, reader, owner.as_ref().map(Option::as_ref)));
+            .blocking(move || unpack::unpack(&home, reader, owner.as_ref().map(Option::as_ref)));
         let copying = async move { download.copy_to(&mut writer).await };
         match futures::join!(unpacking, copying) {
             (Err(error), Err(cause)) if error.kind() != io::ErrorKind::UnexpectedEof => {
@@ -128,7 +130,7 @@ impl VolumeTask {
         }
         let home = self.home.clone();
         let finish = move || {
-            tree::install(&home)?;
+            unpack::install(&home)?;
             holdfast_file::replace(&marker, "", holdfast_file::WriteOptions::default())
         };
         self.transfer.blocking(finish).await.map_err(failed)

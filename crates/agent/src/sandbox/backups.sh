@@ -44,7 +44,8 @@ await_piece() { while [ -e "$pipe.d/$1" ]; do sleep 0.1; done; }
 
 # The argument is the directory that has `data`. GNU tar exits with 1 if a file has changed while it was read.
 dump_volume() {
-    tar -C "$1" -cf - data
+    # Only GNU tar reads that variable.
+    TAR_OPTIONS='--sparse --sort=name' tar -C "$1" -cf - data
     status=$?
     [ "$status" = 0 ] || { [ "$status" = 1 ] && tar --version | grep -q GNU; }
 }

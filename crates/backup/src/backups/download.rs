@@ -64,7 +64,11 @@ async fn serve(
     let (cluster, manifest) = found.ok_or_else(|| catalog::not_found(&name))?;
     let manifest = manifest.map_err(repository_status)?;
     let component = &request.component;
-    let stored = manifest.parts.iter().filter(|part| part.component == *component).count();
+    let stored = manifest
+        .parts
+        .iter()
+        .filter(|part| part.component == *component)
+        .count();
     if request.shards != 0 && stored != request.shards as usize {
         return Err(Status::failed_precondition(format!(
             "backup {name} has {stored} shards of {component}, but the service has {}",

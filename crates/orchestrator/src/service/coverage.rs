@@ -5,7 +5,7 @@ use planner::services::ObservedArchive;
 use proto::v1;
 use service_machine::group::BACKUP_OPERATION;
 use service_machine::workload::hook;
-use service_machine::{Desired, Family, Instance, Operation, OperationState, Spec};
+use service_machine::{Desired, Family, Health, Instance, Operation, OperationState, Spec};
 
 use super::{Service, view};
 use crate::reconciler::lost_data::has_lost_data;
@@ -116,10 +116,20 @@ impl Facts {
         if self.has_lost_data {
             return Some("its data was lost with its hosts, and no backup has replaced it yet; see `holdfast service backup list`".to_owned());
         }
-        let every_ms = self.spec.backup_interval_ms(self.backs_up_by_default)?;
         if self.record.desired() != Desired::Running {
             return None;
         }
+        let status = &self.record.status;
+        if let Some(restore) = &self.record.restore
+            && self.last_complete_ms().is_none()
+            && !matches!(status.health(), Health::Ready | Health::Degraded)
+        {
+            return Some(format!(
+                "it is down until {} is restored: {}",
+                restore.backup, status.reason
+            ));
+        }
+        let every_ms = self.spec.backup_interval_ms(self.backs_up_by_default)?;
         if let Some(failed) = self
             .backups()
             .next()

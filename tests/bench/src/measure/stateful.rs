@@ -152,11 +152,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
 
 /// Like [`run`], for what users do to a running database.
 pub async fn run_databases(options: &Options) -> anyhow::Result<Section> {
-    let parts = [
-        "--only=busy",
-        "--only=changes",
-        "--only=upgrade",
-    ];
+    let parts = ["--only=busy", "--only=changes", "--only=upgrade"];
     Ok(Section {
         title: "Databases in use".to_string(),
         note: DATABASES_NOTE.to_string(),

@@ -65,7 +65,9 @@ impl StepRunner {
                 prepared.map_err(|error| format!("cannot create the instance's files: {error}"))?;
             sandbox.copy_files(&paths).await?;
             drop(permit);
-            if prepared.is_ok() && let Some(task) = restore {
+            if prepared.is_ok()
+                && let Some(task) = restore
+            {
                 prepared = task.restore().await;
             }
             if let Some(setup) = setup.filter(|_| prepared.is_ok()) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast_client::{ErrorKind, v1};
 use serde::Serialize;
+use service_machine::workload::hook;
 
 use super::Session;
 use crate::output::{Output, Severity, Text, cell, date};
@@ -16,7 +17,8 @@ pub struct Coverage {
     service: String,
     #[serde(flatten)]
     coverage: v1::BackupCoverage,
-    drills: v1::DrillHistory,
+    /// Unset if the service has no `load` hook, which a drill needs.
+    drills: Option<v1::DrillHistory>,
 }
 
 /// Returns the coverage of the services that the caller may list, and adds those whose backups are failing to the problems.
@@ -35,10 +37,12 @@ pub async fn read(session: &Session, status: &mut v1::StatusResponse) -> Vec<Cov
         }
     };
     let coverage = |view: v1::ServiceView| {
+        let can_drill = spec::to_machine(view.spec.as_ref()?).has_hook(hook::LOAD);
+        let drills = view.service?.drills.unwrap_or_default();
         Some(Coverage {
             service: format!("{}/{}", view.namespace, view.name),
             coverage: view.coverage?,
-            drills: view.service?.drills.unwrap_or_default(),
+            drills: can_drill.then_some(drills),
         })
     };
     let all: Vec<Coverage> = views.into_iter().filter_map(coverage).collect();
@@ -63,10 +67,11 @@ pub fn table(output: &Output, all: &[Coverage]) -> String {
             0 => cell("-"),
             wall_ms => cell(date(wall_ms)),
         };
-        let drill = match drills.passed_wall_ms {
-            _ if !drills.failure.is_empty() => Text::styled("failed", Severity::Bad),
-            0 => cell("never"),
-            wall_ms => cell(format!("passed {}", date(wall_ms))),
+        let drill = match drills {
+            None => cell("-"),
+            Some(drills) if !drills.failure.is_empty() => Text::styled("failed", Severity::Bad),
+            Some(drills) if drills.passed_wall_ms == 0 => cell("never"),
+            Some(drills) => cell(format!("passed {}", date(drills.passed_wall_ms))),
         };
         let gap = match coverage.gap.as_str() {
             "" => cell("-"),

@@ -1,6 +1,7 @@
 //! Chooses the base backup for a restore to a time, and checks that the archive reaches that time.
 
 use holdfast_client::{ServiceName, ignore_not_found, v1};
+use service_machine::group::BACKUP_OPERATION;
 use service_machine::workload::END_OF_ARCHIVE;
 
 use super::{LIST_HINT, Session};
@@ -27,14 +28,17 @@ pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Resu
         .parse()
         .map_err(|error| Failure::usage(format!("invalid service {service:?}: {error}")))?;
     let mut backups = session.call(session.cluster.backups(&service)).await?;
-    let has_own = backups
+    backups.retain(|backup| backup.complete);
+    if backups
         .iter()
-        .any(|backup| backup.is_own && backup.finished_wall_ms <= wall_ms);
-    backups.retain(|backup| backup.complete && backup.is_own == has_own);
+        .any(|backup| backup.is_own && backup.finished_wall_ms <= wall_ms)
+    {
+        backups.retain(|backup| backup.is_own);
+    }
     let newest = backup::base_backup(&backups, wall_ms);
     // Since a restore in place, the rest of the earlier archive is history that was undone.
     let view = ignore_not_found(session.call(session.cluster.service(&service)).await)?;
-    if let Some(restore) = view.and_then(|view| view.service?.restore)
+    if let Some(restore) = view.and_then(finished_restore)
         && restore.started_wall_ms <= wall_ms
         && newest.is_none_or(|backup| backup.started_wall_ms < restore.started_wall_ms)
     {
@@ -52,6 +56,16 @@ pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Resu
         None => format!("service {service} has no backup"),
     };
     Err(Failure::failed(text).with_hint(LIST_HINT))
+}
+
+/// The service's last restore in place, if it has served since. One that is failing has undone nothing yet.
+fn finished_restore(view: v1::ServiceView) -> Option<v1::ServiceRestore> {
+    let restore = view.service?.restore?;
+    let is_later_backup = |operation: &v1::Operation| {
+        operation.kind == BACKUP_OPERATION && operation.started_wall_ms >= restore.started_wall_ms
+    };
+    let is_ready = |instance: &v1::Instance| instance.state() == v1::InstanceState::InstanceReady;
+    (view.operations.iter().any(is_later_backup) || view.instances.iter().any(is_ready)).then_some(restore)
 }
 
 /// Whether a backup can be restored to a later time.
