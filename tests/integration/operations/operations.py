@@ -131,7 +131,8 @@ class OperationsTest(StoreTest):
     def restore(self, cluster: str) -> None:
         self.abandon()
         directory = self.sandbox.controllers[0].name
-        self.output("restore", "--from", self.repository, "--cluster", cluster, "--data-dir", directory)
+        source = ["--from", self.repository, "--cluster", cluster, "--set=latest", "--keyring=keyring"]
+        self.output("restore", *source, "--data-dir", directory)
         self.start_again()
 
     def recover(self) -> None:

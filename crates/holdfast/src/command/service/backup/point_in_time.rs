@@ -62,7 +62,7 @@ pub async fn base_backup(session: &Session, service: &str, wall_ms: u64) -> Resu
 fn finished_restore(view: v1::ServiceView) -> Option<v1::ServiceRestore> {
     let restore = view.service?.restore?;
     let is_later_backup = |operation: &v1::Operation| {
-        operation.kind == BACKUP_OPERATION && operation.started_wall_ms >= restore.started_wall_ms
+        operation.kind == BACKUP_OPERATION && operation.begun_wall_ms >= restore.started_wall_ms
     };
     let is_ready = |instance: &v1::Instance| instance.state() == v1::InstanceState::InstanceReady;
     (view.operations.iter().any(is_later_backup) || view.instances.iter().any(is_ready)).then_some(restore)
