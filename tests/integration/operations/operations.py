@@ -128,10 +128,10 @@ class OperationsTest(StoreTest):
             del arguments[index : index + 2]
         node.arguments = [*arguments, *(["--join", member.peer] if member else [])]
 
-    def restore(self, cluster: str) -> None:
+    def restore(self, cluster: str, keyring: str = "keyring") -> None:
         self.abandon()
         directory = self.sandbox.controllers[0].name
-        source = ["--from", self.repository, "--cluster", cluster, "--set=latest", "--keyring=keyring"]
+        source = ["--from", self.repository, "--cluster", cluster, "--set=latest", "--keyring", keyring]
         self.output("restore", *source, "--data-dir", directory)
         self.start_again()
 

@@ -103,7 +103,7 @@ class Restores(OperationsTest):
         hosts = [instance["host"] for instance in self.json("instance", "list", "db")["instances"]]
         (self.dir / "keyring").rename(self.dir / "kept")
         self.output("tls", "keygen", "keyring")
-        self.restore(cluster)
+        self.restore(cluster, "kept")
         self.wait_running("web=one")
         # Long enough for several failed launches.
         time.sleep(10)
@@ -119,7 +119,7 @@ class Restores(OperationsTest):
         cluster, before = self.snapshot(), self.running()
         (self.dir / "keyring").rename(self.dir / "kept")
         self.output("tls", "keygen", "keyring")
-        self.restore(cluster)
+        self.restore(cluster, "kept")
         self.wait_problem("cannot decrypt secrets")
         self.wait("the host has attached", lambda: self.sandbox.host("a"))
         self.apply("web", "two")
