@@ -24,6 +24,12 @@ forget_logs() {
     echo 0 >archived
 }
 
+# A log that a replica cannot apply cannot be replayed either. This file makes the controllers take a new backup.
+request_backup() {
+    read -r spool <"$HOLDFAST_FILES/spool"
+    [ -z "$spool" ] || { mkdir -p "$spool" && : >"$spool/holdfast.gap"; }
+}
+
 keep_archiving() {
     # A new shell reads the current files.
     while sh "$HOLDFAST_FILES/run.sh" rotate_log || true; do sleep $ARCHIVE_INTERVAL; done
@@ -37,7 +43,9 @@ rotate_log() {
     # shellcheck disable=SC2034 # `locally` reads it.
     time_limit=20
     logged=$(sql 'select @@gtid_binlog_pos' 2>/dev/null)
-    if [ "$logged" != "$(cat rotated_at 2>/dev/null)" ]; then
+    # After a rotation, a dump's position would include the commits that still wait for a replica, but its snapshot would not.
+    waiting=$(sql "select count(*) from information_schema.processlist where state like 'Waiting for semi-sync ACK%' and time > 0")
+    if [ "$logged" != "$(cat rotated_at 2>/dev/null)" ] && [ "$waiting" = 0 ]; then
         sql 'flush no_write_to_binlog binary logs'
         echo "$logged" >rotated_at
     fi
@@ -62,22 +70,24 @@ spool_logs() {
     done
 }
 
-# Prints LAST-BEFORE for the transactions that mariadb-binlog selects with these arguments, or nothing if there are none.
-range_of_log() {
-    { read_log --base64-output=decode-rows "$@" || echo failed; } | awk '
-        after_position && match($0, /^#[0-9]+ .*\tGTID 0-[0-9]+-[0-9]+/) {
-            last = substr($0, 1, RLENGTH)
-            sub(/.*-/, "", last)
-            if (first == "") first = last
-        }
-        { after_position = /^# at [0-9]+$/ }
-        END { if ($0 == "failed") exit 1; if (last != "") printf "%020.0f-%.0f", last, first - 1 }'
-}
-
 read_log() { TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode "$@"; }
 
+# Prints "TIME DOMAIN NUMBER" for each transaction of a log, and then the TIME of its last event. A time is YYMMDDhhmmss in UTC.
+list_log() {
+    { read_log --base64-output=decode-rows "$1" || echo failed; } | awk '
+        after_position && /^#[0-9]+ +[0-9]+:[0-9]+:[0-9]+ server id / {
+            split($2, clock, ":")
+            time = sprintf("%s%02d%s%s", substr($1, 2), clock[1], clock[2], clock[3])
+            if (match($0, /\tGTID [0-9]+-[0-9]+-[0-9]+/) && split(substr($0, RSTART + 6, RLENGTH - 6), gtid, "-")) print time, gtid[1], gtid[3]
+        }
+        { after_position = /^# at [0-9]+$/ }
+        END { if ($0 == "failed") exit 1; print time }'
+}
+
 put_in_spool() {
-    range=$(range_of_log "$1") || return
+    list_log "$1" >tmp/spooled.list || return
+    range=$(awk 'NF == 3 && $2 == 0 { last = $3; if (first == "") first = $3 }
+        END { if (last != "") printf "%020.0f-%.0f", last, first - 1 }' tmp/spooled.list)
     [ -n "$range" ] || return 0
     mkdir -p "$spool" && rm -f "$spool"/.piece* || return
     { gzip -1 -c "$1" || echo >"$spool/.piece_failed"; } | split -b $PIECE_SIZE -a 4 --numeric-suffixes=1 - "$spool/.piece" || return
@@ -171,12 +181,26 @@ next_log() {
         }'
 }
 
+# Prints the last transaction to replay of the listed log. A session can set its own time, so one that is later than the log's end
+# does not stop the replay. Fails at a transaction of a user's own domain, which has no place in the order of the logs.
+last_to_replay() {
+    awk -v last="$applied" -v stop="$stop" -v stop_time="$stop_time" -v closed="$(tail -n 1 tmp/replayed.list)" \
+        -v first_local="$FIRST_LOCAL_DOMAIN" '
+        NF != 3 || $2 + 0 >= first_local + 0 { next }
+        $2 == 0 && $3 + 0 <= last + 0 { foreign = 0; next }
+        ($2 == 0 && $3 + 0 > stop + 0) || ($1 + 0 > stop_time + 0 && $1 + 0 <= closed + 0) { exit }
+        $2 != 0 { foreign = 1; next }
+        foreign { exit }
+        { last = $3 }
+        END { print last; exit foreign }' tmp/replayed.list
+}
+
 # Replays the transactions after a position. They are not logged, because CREATE TABLE ... SELECT would then take two GTIDs.
 replay_archive() {
     open_archive
     applied=$1 term=0
-    stop_time=
-    [ "$HOLDFAST_RESTORE_TO" = latest ] || stop_time=$(date -u -d "@$((${HOLDFAST_RESTORE_TO%???} + 1))" '+%F %T')
+    stop_time=999999999999
+    [ "$HOLDFAST_RESTORE_TO" = latest ] || stop_time=$(date -u -d "@${HOLDFAST_RESTORE_TO%???}" +%y%m%d%H%M%S)
     packet_limit=$(sql 'select @@global.max_allowed_packet')
     sql "set global max_allowed_packet = 1073741824, global gtid_slave_pos = ''; reset master"
     while next=$(next_log "$applied" "$term") && [ -n "$next" ]; do
@@ -188,15 +212,15 @@ END
             cat "$(archived "$piece")"
             release_archived "$piece"
         done | gzip -dc >replayed.bin
-        set -- --start-position="0-1-$applied" --stop-position="0-1-$stop" ${stop_time:+"--stop-datetime=$stop_time"} replayed.bin
-        range=$(range_of_log "$@")
-        { read_log --disable-log-bin "$@" && rm replayed.bin; } | client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
+        list_log replayed.bin >tmp/replayed.list
+        last=$(last_to_replay) || fail "the log has a transaction of another GTID domain after $last; restore to an earlier time"
+        [ "$last" != "$applied" ] || break
+        { read_log --disable-log-bin --start-position="0-1-$applied" --stop-position="0-1-$last" replayed.bin && rm replayed.bin; } |
+            client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
         [ ! -e replayed.bin ] || fail "cannot read $name"
-        [ -z "$range" ] || applied=$(echo "${range%-*}" | sed 's/^0*//')
-        [ "$applied" != "$stop" ] || continue
-        [ "$HOLDFAST_RESTORE_TO" != latest ] || fail "the replay of $name has ended before transaction $stop"
-        break
+        applied=$last
+        [ "$applied" = "$stop" ] || break
     done
     sql "set global max_allowed_packet = $packet_limit"
-    rm -rf requested
+    rm -rf requested replayed.bin
 }

@@ -455,6 +455,7 @@ follow() {
         echo "replication has stopped: $error"
         set_aside
         mark_incomplete
+        request_backup
     fi
     if [ -e applying ] && [ ! -e incomplete ] && [ "$(replica_status Slave_SQL_Running)" = Yes ] &&
         [ "$(replica_status Master_Host):$(replica_status Master_Port)" = "$PRIMARY_HOST:$PRIMARY_PORT" ]; then
@@ -472,7 +473,7 @@ follow() {
         sql 'stop slave; reset slave all'
         [ "$HOLDFAST_TAIL" = unacknowledged ] || set_aside
     fi
-    if copy_any_replica; then
+    if copy_any_member; then
         set_start_position
         ! attach || return 0
         sql 'stop slave; reset slave all'
@@ -508,7 +509,7 @@ dump_all() {
 $invalid
 END
     $where mariadb-dump --max-statement-time=0 --all-databases --single-transaction --routines --events --hex-blob --dump-history \
-        --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos "$@"
+        --skip-add-locks --max-allowed-packet=1G --ignore-table=mysql.gtid_slave_pos "$@"
 }
 
 # A restore drill reads every row.

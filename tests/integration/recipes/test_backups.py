@@ -102,6 +102,8 @@ class DatabaseTest(BackupCase):
     def test_mariadb_is_restored_in_place_to_a_time_and_to_the_latest(self):
         self.require("mariadb-backup", "databases")
         self.start("mariadb")
+        dated = "set statement timestamp = unix_timestamp() + 3600 for create table chaos.future (id int)"
+        self.call(lambda database: database.query(dated))
         self.check_restores_in_place()
 
     def test_failing_repository_stops_no_database_and_a_backup_closes_the_gap(self):

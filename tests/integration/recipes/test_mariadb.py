@@ -8,8 +8,8 @@ import signal
 import subprocess
 
 from tests.compat.harness import checked, run, until
-from tests.integration.databases import PASSWORD
-from tests.integration.recipes.deployment import Member, RecipeTest, Service, built_in, edit
+from tests.integration.databases import PASSWORD, MariaDb
+from tests.integration.recipes.deployment import Member, RecipeTest, Service, await_writes, built_in, edit
 
 ENVIRONMENT = {"PATH": os.environ["PATH"], "MYSQL_PWD": PASSWORD}
 
@@ -135,7 +135,7 @@ class MariaDbTest(RecipeTest):
         self.service.settle()
         (new,) = (member for member in self.service.members() if member.id not in [it.id for it in old])
         log = self.service.command("logs", "--instance", new.id, "--lines", 10000)
-        self.assertIn("copying the files of the replica", log)
+        self.assertIn("copying the files of the member", log)
         self.assertNotIn("copying the primary", log)
         self.assertEqual(
             self.query("checksum table shop.blobs", new), self.query("checksum table shop.blobs")
@@ -144,6 +144,32 @@ class MariaDbTest(RecipeTest):
         self.query("insert into shop.writes values (2)")
         self.await_rows(2)
         until("the pieces are removed", lambda: not list(self.deployment.dir.glob("host-*/**/copies/*")))
+
+    def test_replicas_are_rebuilt_from_a_primary_whose_commits_wait_for_them(self) -> None:
+        self.query("use shop; create sequence s; create table numbered (id int default nextval(s))")
+        self.query("xa start 'x'; insert into shop.numbered values (7); xa end 'x'; xa prepare 'x'")
+        with MariaDb(self.service.address()) as session:
+            session.create()
+        self.service.backup()
+        backups = len(self.sandbox.json("service", "backup", "list", "first")["backups"])
+        self.start_load(lambda: MariaDb(self.service.address()))
+        # Both replicas fail at the insert.
+        self.query("use shop; set statement sql_log_bin = 0 for create table local (id int)")
+        self.query("insert into shop.local values (1)")
+        for replica in self.service.replicas():
+            until("it is rebuilt", lambda it=replica: self.query("select id from shop.local", it) == ["1"])
+        self.service.settle()
+        self.query("xa commit 'x'")
+        await_writes(self.load)
+        self.load.stop()
+        self.service.await_replication()
+        for replica in self.service.replicas():
+            self.assertNotIn("copying the primary", self.service.command("logs", "--instance", replica.id))
+            self.assertEqual(self.query("select id from shop.numbered", replica), ["7"])
+            with MariaDb(replica.addresses["sql"]) as session:
+                self.assertEqual(set(self.load.acknowledged) - session.values(), set())
+        listed = ["service", "backup", "list", "first"]
+        until("a backup has followed", lambda: len(self.sandbox.json(*listed)["backups"]) > backups)
 
     def test_replica_that_cannot_apply_the_log_is_copied_again(self) -> None:
         broken = self.service.replicas()[0]

@@ -22,12 +22,11 @@ fn is_kept(name: &str) -> bool {
 
 /// Appends the attributes of the file whose entry follows.
 pub(super) fn append(builder: &mut Builder<impl Write>, file: &File) -> io::Result<()> {
-    // With an empty buffer, this returns only the size.
-    if matches!(flistxattr(file, &mut [0_u8; 0][..]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(());
-    }
     let mut buffer = vec![0; MAX_BYTES];
-    let length = flistxattr(file, &mut buffer[..])?;
+    let length = match flistxattr(file, &mut buffer[..]) {
+        Err(Errno::NOTSUP) => return Ok(()),
+        listed => listed?,
+    };
     let names = String::from_utf8_lossy(&buffer[..length]).into_owned();
     let mut records = Vec::new();
     for name in names.split('\0').filter(|name| is_kept(name)) {

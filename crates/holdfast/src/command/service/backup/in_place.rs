@@ -46,7 +46,9 @@ pub async fn restore(
         }
         return Err(failure);
     }
-    eprintln!("the replaced data is retained; list it with: holdfast volume list {service}");
+    eprintln!(
+        "the replaced data is retained; to return to it, pick a volume from `holdfast volume list {service}`, and run `holdfast volume attach {service} VOLUME`"
+    );
     if file.is_some() {
         let request = v1::ApplyServiceRequest {
             namespace: service.namespace.clone(),
