@@ -123,6 +123,8 @@ class PgBackRest:
         for name in ["postgresql.auto.conf", "standby.signal"]:
             (self.dir / "db" / name).unlink(missing_ok=True)
         output("chown", "-R", "postgres:", self.dir)
+        # Otherwise the first backup would wait until the old segments are archived.
+        self.run(self.programs / "pg_resetwal", "--force", "db")
         self.control("db", "start")
 
     def run(self, *command: object) -> str:
