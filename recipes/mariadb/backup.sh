@@ -72,21 +72,21 @@ spool_logs() {
 
 read_log() { TZ=UTC mariadb-binlog --no-defaults --skip-gtid-strict-mode "$@"; }
 
-# Prints "TIME DOMAIN NUMBER" for each transaction of a log, and then the TIME of its last event. A time is YYMMDDhhmmss in UTC.
+# Prints "TIME DOMAIN NUMBER OFFSET" for each transaction of a log, and then the TIME of its last event. A time is YYMMDDhhmmss in UTC.
 list_log() {
     { read_log --base64-output=decode-rows "$1" || echo failed; } | awk '
         after_position && /^#[0-9]+ +[0-9]+:[0-9]+:[0-9]+ server id / {
             split($2, clock, ":")
             time = sprintf("%s%02d%s%s", substr($1, 2), clock[1], clock[2], clock[3])
-            if (match($0, /\tGTID [0-9]+-[0-9]+-[0-9]+/) && split(substr($0, RSTART + 6, RLENGTH - 6), gtid, "-")) print time, gtid[1], gtid[3]
+            if (match($0, /\tGTID [0-9]+-[0-9]+-[0-9]+/) && split(substr($0, RSTART + 6, RLENGTH - 6), gtid, "-")) print time, gtid[1], gtid[3], offset
         }
-        { after_position = /^# at [0-9]+$/ }
+        { after_position = /^# at [0-9]+$/; offset = $3 }
         END { if ($0 == "failed") exit 1; print time }'
 }
 
 put_in_spool() {
     list_log "$1" >tmp/spooled.list || return
-    range=$(awk 'NF == 3 && $2 == 0 { last = $3; if (first == "") first = $3 }
+    range=$(awk 'NF == 4 && $2 == 0 { last = $3; if (first == "") first = $3 }
         END { if (last != "") printf "%020.0f-%.0f", last, first - 1 }' tmp/spooled.list)
     [ -n "$range" ] || return 0
     mkdir -p "$spool" && rm -f "$spool"/.piece* || return
@@ -186,7 +186,7 @@ next_log() {
 last_to_replay() {
     awk -v last="$applied" -v stop="$stop" -v stop_time="$stop_time" -v closed="$(tail -n 1 tmp/replayed.list)" \
         -v first_local="$FIRST_LOCAL_DOMAIN" '
-        NF != 3 || $2 + 0 >= first_local + 0 { next }
+        NF != 4 || $2 + 0 >= first_local + 0 { next }
         $2 == 0 && $3 + 0 <= last + 0 { foreign = 0; next }
         ($2 == 0 && $3 + 0 > stop + 0) || ($1 + 0 > stop_time + 0 && $1 + 0 <= closed + 0) { exit }
         $2 != 0 { foreign = 1; next }
@@ -194,6 +194,9 @@ last_to_replay() {
         { last = $3 }
         END { print last; exit foreign }' tmp/replayed.list
 }
+
+# Prints the offset of the listed log's first transaction after this one, or nothing.
+offset_after() { awk -v number="$1" 'NF == 4 && $2 == 0 && $3 + 0 > number + 0 { print $4; exit }' tmp/replayed.list; }
 
 # Replays the transactions after a position. They are not logged, because CREATE TABLE ... SELECT would then take two GTIDs.
 replay_archive() {
@@ -215,7 +218,9 @@ END
         list_log replayed.bin >tmp/replayed.list
         last=$(last_to_replay) || fail "the log has a transaction of another GTID domain after $last; restore to an earlier time"
         [ "$last" != "$applied" ] || break
-        { read_log --disable-log-bin --start-position="0-1-$applied" --stop-position="0-1-$last" replayed.bin && rm replayed.bin; } |
+        # A start by GTID would have to name every local domain too.
+        from=$(offset_after "$applied") to=$(offset_after "$last")
+        { read_log --disable-log-bin --do-domain-ids=0 --start-position="$from" ${to:+"--stop-position=$to"} replayed.bin && rm replayed.bin; } |
             client --binary-mode --max-allowed-packet=1G --skip-print-query-on-error
         [ ! -e replayed.bin ] || fail "cannot read $name"
         applied=$last

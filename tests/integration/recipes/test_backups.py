@@ -102,6 +102,10 @@ class DatabaseTest(BackupCase):
     def test_mariadb_is_restored_in_place_to_a_time_and_to_the_latest(self):
         self.require("mariadb-backup", "databases")
         self.start("mariadb")
+        # Each member then has a GTID domain of its own in its logs.
+        for replica in self.service.replicas():
+            with self.kind(replica.addresses["sql"]) as database:
+                database.query("flush privileges")
         dated = "set statement timestamp = unix_timestamp() + 3600 for create table chaos.future (id int)"
         self.call(lambda database: database.query(dated))
         self.check_restores_in_place()
