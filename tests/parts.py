@@ -135,6 +135,7 @@ PARTS = {
     "backups": Part("recipes.test_backups"),
     "mariadb": Part("recipes.test_mariadb"),
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
+    "recipe-sequences": Part("recipes.test_sequences"),
     "recipe-upgrades": Part("recipes.test_released"),
     "failover": Part("failover", reads="jepsen/run-failover tests/integration/failover/*"),
     # It builds the previous release, which `encryption` and `kubernetes` need too.

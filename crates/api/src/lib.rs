@@ -118,9 +118,20 @@ pub mod metadata {
     /// In a write to a service, a job or an operation: a session as `CLIENT_ID/SEQ`, in decimal. It deduplicates
     /// requests that have no `session` field.
     pub const SESSION: &str = "holdfast-session";
-    /// In a change to a stateful service or a host drain: proceed although the only copy of some data is
-    /// abandoned. Any value counts.
+    /// In a change to a stateful service or a host drain: the risks to accept, separated by commas. A refusal's token
+    /// accepts the hazards that it named. Any value that is neither a token nor [`FORCE_ADDRESSES`] accepts everything.
     pub const FORCE: &str = "holdfast-force";
+    /// In [`FORCE`]: take the listen addresses that another namespace has had.
+    pub const FORCE_ADDRESSES: &str = "addresses";
+
+    /// Parses the token of a refusal, which has eight hexadecimal digits.
+    pub fn parse_force_token(text: &str) -> Option<u32> {
+        if text.len() != 8 {
+            return None;
+        }
+        u32::from_str_radix(text, 16).ok()
+    }
+
     /// In `Cluster.WatchMap`: send only the nodes, and only when they change. Any value counts.
     pub const NODES_ONLY: &str = "holdfast-nodes-only";
     /// In `Services.List`, `Volumes.List` and `Changes.List`: list the services that cannot be read in `unavailable`,

@@ -142,6 +142,18 @@ impl Error {
         self.kind == ErrorKind::Refused && self.message.starts_with(GUARD_DENIAL)
     }
 
+    /// For a change that was refused because it endangers data, returns its hazards in words, and the token for
+    /// [`Client::accepting`](crate::Client::accepting). Controllers that are being upgraded give no token.
+    pub fn hazards(&self) -> Option<(&str, Option<&str>)> {
+        if self.kind != ErrorKind::Refused {
+            return None;
+        }
+        // The state machine replicates this text, so it is fixed.
+        let (hazards, rest) = self.message.rsplit_once(" pass --force")?;
+        let token = rest.strip_prefix('=').and_then(|rest| rest.split(' ').next());
+        Some((hazards.trim_end_matches(';'), token))
+    }
+
     /// Returns the cause of an error of the kind [`ErrorKind::Denied`].
     pub fn denial(&self) -> Option<Denial> {
         // The status codes do not tell these apart, but the start of the message is fixed.

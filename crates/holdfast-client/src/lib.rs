@@ -120,13 +120,17 @@ use pool::EndpointPool;
 use session::SharedSession;
 use std::sync::Arc;
 
+/// The value of the metadata `holdfast-force` that accepts every risk.
+const FORCE_EVERYTHING: &str = "true";
+
 /// A handle to one cluster. Clones are cheap and share the connections and the session.
 ///
 /// The [crate documentation](crate) describes retries and the errors common to all methods.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
-    force: bool,
+    /// The value of the metadata `holdfast-force`.
+    force: Option<Arc<str>>,
 }
 
 struct Inner {
@@ -202,7 +206,7 @@ impl Client {
                 pool,
                 session: SharedSession::default(),
             }),
-            force: false,
+            force: None,
         }
     }
 
@@ -214,7 +218,18 @@ impl Client {
     pub fn forced(&self) -> Client {
         Client {
             inner: self.inner.clone(),
-            force: true,
+            force: Some(Arc::from(FORCE_EVERYTHING)),
+        }
+    }
+
+    /// Returns a clone whose requests accept the hazards that a refusal has named with `token`, and are refused if they have
+    /// others. See [`Error::hazards`].
+    #[must_use]
+    pub fn accepting(&self, token: &str) -> Client {
+        let earlier = self.force.iter().map(|value| &**value);
+        Client {
+            inner: self.inner.clone(),
+            force: Some(earlier.chain([token]).collect::<Vec<_>>().join(",").into()),
         }
     }
 

@@ -186,8 +186,7 @@ impl Client {
             let value = MetadataValue::from_static("true");
             request.metadata_mut().insert(metadata::ALLOW_PARTIAL, value);
         }
-        if self.force {
-            let value = MetadataValue::from_static("true");
+        if let Some(Ok(value)) = self.force.as_deref().map(MetadataValue::try_from) {
             request.metadata_mut().insert(metadata::FORCE, value);
         }
         match timeout_at(limit, send(stub(&connection), request)).await {

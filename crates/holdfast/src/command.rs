@@ -13,6 +13,7 @@ pub mod debug;
 pub mod dev;
 pub mod doctor;
 pub mod entity;
+mod force;
 pub mod guard;
 pub mod host;
 pub mod init;
@@ -62,14 +63,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// With `force`, makes requests proceed even if they put data at risk.
-    pub fn forced(mut self, force: bool) -> Session {
-        if force {
-            self.cluster = self.cluster.forced();
-        }
-        self
-    }
-
     /// Awaits a request, and reports on stderr if it is slow.
     pub async fn call<T>(
         &self,

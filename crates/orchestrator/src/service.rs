@@ -21,6 +21,7 @@ mod job;
 pub(crate) mod listing;
 mod operation;
 pub(crate) mod routing;
+mod safety;
 mod scheduling;
 mod secret;
 mod site;
@@ -58,6 +59,7 @@ use watch::Hub;
 use crate::reconciler;
 use crate::reconciler::wire::transcode;
 pub(crate) use apply::create_key_space;
+pub(crate) use safety::safety_check;
 use types::limits::{CLAIM_MS, SPEC_BYTES};
 
 /// Maximum request size: a specification plus room for the other fields.
@@ -70,8 +72,8 @@ pub struct Service {
     hub: Arc<Hub>,
     services: Arc<reconciler::ReconcilerState>,
     store: Arc<auth::Store>,
-    /// Whether the current request may abandon data. See [`Service::for_request`].
-    force: bool,
+    /// The risks that the current request accepts. See [`Service::for_request`].
+    force: safety::Force,
     /// Who has requested the current change, if that is not the caller of the current task.
     initiator: Option<Initiator>,
     /// The resource on whose behalf the current request applies or deletes a service.
@@ -93,7 +95,7 @@ pub(crate) fn register(
         hub,
         services,
         store,
-        force: false,
+        force: safety::Force::default(),
         initiator: None,
         managed_by: None,
         take_over: false,
@@ -178,10 +180,10 @@ impl Service {
         })
     }
 
-    /// Returns a handle whose writes are forced if the request's metadata says so.
+    /// Returns a handle whose writes accept the risks that the request's metadata names.
     pub(crate) fn for_request<T>(&self, request: &Request<T>) -> Service {
         Service {
-            force: request.metadata().contains_key(proto::metadata::FORCE),
+            force: safety::Force::of(request.metadata()),
             ..self.clone()
         }
     }

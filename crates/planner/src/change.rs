@@ -16,6 +16,7 @@
 
 mod dag;
 mod gates;
+mod order;
 mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -35,6 +36,7 @@ use crate::reason::Reason;
 use crate::services::HostView;
 pub use dag::{Dag, PlanStep, Proposal, StepAction, StepState, dag, dag_with_hosts, preview};
 pub(crate) use gates::Gates;
+pub use order::order;
 pub(crate) use waves::WaveIndex;
 use waves::Waves;
 

@@ -1,6 +1,6 @@
 //! Plans a service with components.
 //!
-//! Each group is planned like a small service of its own, by the stages of [`crate::services`]. What ties the
+//! Each group is planned by the stages of [`crate::services`]. What ties the
 //! groups together is reduced to one `Directive` per group, which `order` derives from the records: start, update
 //! and stop order, and whose turn it is to reshard or to back up. `summary` maintains the service's own status.
 //!
@@ -28,21 +28,20 @@ mod summary;
 pub(crate) mod tests;
 mod verify;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use service_machine::guard::Gate;
 use service_machine::workload::Component;
-use service_machine::{
-    Desired, Group, GroupId, Instance, Operation, Service, ServiceRecords, Spec, Version, Volume, VolumeId,
-};
+use service_machine::{Desired, Group, GroupId, Instance, Operation, ServiceRecords, Spec, VolumeId};
 
 use crate::census::Census;
-use crate::change::{Holds, WaveIndex, needs_move};
+use crate::change::{Holds, WaveIndex, instances_of, needs_move};
 use crate::driver::{Outcome, Pass, Snapshot};
 use crate::services::shortlist::SHORTLIST_ABOVE_HOSTS;
 use crate::services::volumes::plan_volumes;
 use crate::services::{
-    HostLoads, HostView, ReportChanges, ServiceContext, ServiceInput, ServiceLimits, ServicePlan, permits,
+    Context, HostLoads, HostView, ReportChanges, ServiceInput, ServiceLimits, ServicePlan, permits,
     plan_group,
 };
 use agenda::Agenda;
@@ -86,6 +85,42 @@ pub(crate) struct Directive {
     pub(crate) last_backup: Option<Operation>,
     /// What the service's change plans forbid.
     pub(crate) holds: Holds,
+}
+
+impl Directive {
+    /// That of a service without components, which only its change plans restrain.
+    pub(crate) fn of_service(all: &ServiceRecords, holds: Holds) -> Directive {
+        let service = &all.service;
+        Directive {
+            version: service.version,
+            restarts: service.restarts,
+            desired: service.desired(),
+            waits_for: None,
+            retires: false,
+            abandons: false,
+            erases: service.desired() == Desired::Deleted,
+            may_finish_removal: false,
+            may_reshard: false,
+            restores: false,
+            backup: None,
+            last_backup: None,
+            holds,
+        }
+    }
+
+    /// The spec that a group is to run. One that is waiting for its turn keeps its template, but not its settings. Its members
+    /// were started for its roles, so those wait too, and with them a size that they rule out.
+    fn spec<'a>(&self, all: &'a ServiceRecords, component: &str) -> Option<Cow<'a, Spec>> {
+        let own = all.part(self.version, component)?;
+        let acks = own.roles.as_ref().map_or(0, |roles| roles.acks);
+        Some(match all.part(all.service.version, component) {
+            Some(desired) if self.holds.is_waiting && desired.scaling.min > acks => Cow::Owned(Spec {
+                roles: own.roles.clone(),
+                ..desired.part_with_template_of(own)
+            }),
+            _ => Cow::Borrowed(own),
+        })
+    }
 }
 
 /// Inputs to [`ComponentPlanner::plan`].
@@ -261,6 +296,7 @@ impl GroupPlanner<'_> {
                 .first()
                 .map_or(0, |step| step.instances.len().max(1));
             plan.groups.extend(result.groups);
+            plan.hazards.extend(result.hazards);
             plan.volumes.extend(result.volumes);
             plan.removed_volumes.extend(result.removed_volumes);
         }
@@ -276,7 +312,10 @@ impl GroupPlanner<'_> {
                 ..ServicePlan::default()
             };
         }
-        let records = group_records(all, group, directive);
+        let Some(part) = directive.spec(all, &group.id.component) else {
+            return ServicePlan::default();
+        };
+        let members: Vec<&Instance> = instances_of(all, Some(group)).collect();
         let report = |instance: &Instance| {
             let report = self
                 .hosts
@@ -287,38 +326,36 @@ impl GroupPlanner<'_> {
             Some((instance.id, report.clone()))
         };
         let input = ServiceInput {
-            records: &records,
+            records: all,
             hosts: self.hosts,
-            reports: &records.instances.iter().filter_map(report).collect(),
+            reports: &members.iter().copied().filter_map(report).collect(),
             now_ms: self.snapshot.now_ms,
             wall_ms: self.snapshot.wall_ms,
         };
-        let service = ServiceContext {
-            spec,
-            gate: &mut self.gate,
-            sites: &self.occupancy.sites,
-        };
-        let plan = plan_group(input, self.snapshot.limits, group, directive, service);
+        let context = Context::of_group(
+            input,
+            self.snapshot.limits,
+            &part,
+            directive,
+            group,
+            &self.occupancy.sites,
+        );
+        let plan = plan_group(&context, &mut self.gate);
         let Some(step) = plan.groups.first().filter(|step| !step.instances.is_empty()) else {
             return plan;
         };
         let is_unchanged = |old: &&Instance| step.instances.iter().all(|next| next.id != old.id);
-        let planned = records
-            .instances
-            .iter()
-            .filter(is_unchanged)
-            .chain(&step.instances);
+        let planned = members.into_iter().filter(is_unchanged).chain(&step.instances);
         self.occupancy.set(&group.id, planned, spec, self.hosts);
         let starts = |next: &&Instance| {
-            records
-                .instance(next.id)
+            all.instance(next.id)
                 .is_some_and(|old| !old.may_run() && old.incarnation != next.incarnation)
         };
         for started in step.instances.iter().filter(starts) {
             if let Some((host, spec)) = self
                 .hosts
                 .get_mut(started.host)
-                .zip(records.part(started.version, ""))
+                .zip(all.part(started.version, &started.component))
             {
                 let launch = spec.launch_for(started.ordinal);
                 host.free_cpu_milli = host.free_cpu_milli.saturating_sub(launch.cpu_milli);
@@ -330,59 +367,5 @@ impl GroupPlanner<'_> {
             }
         }
         plan
-    }
-}
-
-/// Presents a group as a service of its own.
-fn group_records(all: &ServiceRecords, group: &Group, directive: &Directive) -> ServiceRecords {
-    let instances: Vec<Instance> = group
-        .instances
-        .iter()
-        .filter_map(|id| all.instance(*id))
-        .cloned()
-        .collect();
-    let numbers: BTreeSet<u64> = instances
-        .iter()
-        .map(|instance| instance.version)
-        .chain([directive.version, directive.holds.stable])
-        .collect();
-    let version = |number: u64| {
-        let spec: &Spec = all.part(number, &group.id.component)?;
-        // A group that is waiting for its turn keeps its template, but not its settings. Its members were started for its
-        // roles, so those wait too, and with them a size that they rule out.
-        let desired = all
-            .part(all.service.version, &group.id.component)
-            .filter(|desired| {
-                let acks = spec.roles.as_ref().map_or(0, |roles| roles.acks);
-                number == directive.version && directive.holds.is_waiting && desired.scaling.min > acks
-            });
-        let with_settings = desired.map(|desired| Spec {
-            roles: spec.roles.clone(),
-            ..desired.part_with_template_of(spec)
-        });
-        Some(Version {
-            number,
-            spec: with_settings.unwrap_or_else(|| spec.clone()),
-            ..Version::default()
-        })
-    };
-    // A shard that is created again starts from scratch.
-    let is_own = |volume: &&Volume| {
-        group.started && volume.shard == group.id.shard && volume.component == group.id.component
-    };
-    ServiceRecords {
-        service: Service {
-            desired: directive.desired.into(),
-            version: directive.version,
-            restarts: directive.restarts,
-            status: group.status.clone(),
-            restore_epoch: all.service.restore_epoch,
-            maintenance: all.service.maintenance,
-            ..Service::default()
-        },
-        versions: numbers.into_iter().filter_map(version).collect(),
-        volumes: all.volumes.iter().filter(is_own).cloned().collect(),
-        instances,
-        ..ServiceRecords::default()
     }
 }

@@ -14,7 +14,10 @@ pub mod components;
 mod driver;
 pub mod entities;
 pub mod input;
+#[cfg(test)]
+mod ledger_model;
 pub mod membership;
+pub mod operation;
 pub mod placement;
 pub mod presence;
 mod reason;

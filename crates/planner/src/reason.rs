@@ -159,13 +159,15 @@ pub(crate) enum Reason {
     /// With the reason that the change of primary has recorded.
     #[error("{0}; retrying")]
     SwitchoverFailed(String),
+    #[error("a change is held back, because {0}")]
+    Hazard(String),
     /// A reason that an earlier pass has stored, for the service or for a group.
     #[error("{text}")]
     Stored { kind: ReasonKind, text: String },
 }
 
 /// Why a failed version is not rolled back.
-#[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum HoldCause {
     #[error("it may have changed the data")]
     Data,
@@ -173,6 +175,8 @@ pub(crate) enum HoldCause {
     Entities,
     #[error("its settings do not fit the stable version")]
     Settings,
+    #[error("{0}")]
+    Hazard(String),
     #[error("`update.max_failures` is 0")]
     Disabled,
 }
@@ -182,6 +186,32 @@ fn host(is_draining: bool) -> &'static str {
 }
 
 impl Reason {
+    /// Of the obstacles that the stages of a group name, the user sees the one with the lowest rank.
+    pub(crate) fn rank(&self) -> u8 {
+        match self {
+            Reason::AwaitingRoles
+            | Reason::NoPrimary { .. }
+            | Reason::StalePrimary { .. }
+            | Reason::PrimaryWithoutPosition { .. }
+            | Reason::NoEligiblePrimary
+            | Reason::FailoverSuspended(_) => 0,
+            Reason::OnlyCopy { .. }
+            | Reason::NoHostForDrain { .. }
+            | Reason::UnsuitableDestination { .. } => 1,
+            Reason::SwitchoverFailed(_) => 2,
+            Reason::IneligiblePrimary(_) => 3,
+            Reason::ReplacedMember { .. } => 4,
+            Reason::Maintenance(_) => 5,
+            Reason::SiteCutOff(_) | Reason::HostsCutOff(_) => 6,
+            Reason::Indispensable { .. } => 7,
+            Reason::Instance { .. } => 8,
+            Reason::MoveNeedsPrimary { .. } => 9,
+            Reason::SitesFull => 10,
+            Reason::TaskFailing { .. } => 11,
+            _ => 12,
+        }
+    }
+
     pub(crate) fn kind(&self) -> ReasonKind {
         match self {
             Reason::Approval { .. } => ReasonKind::Approval,
@@ -203,7 +233,7 @@ impl Reason {
             }
             Reason::Indispensable { .. } => ReasonKind::Availability,
             Reason::Upgrade { .. } => ReasonKind::Upgrade,
-            Reason::OnlyCopy { .. } => ReasonKind::OnlyCopy,
+            Reason::OnlyCopy { .. } | Reason::Hazard(_) => ReasonKind::OnlyCopy,
             Reason::TaskFailing { .. } => ReasonKind::HookFailing,
             Reason::FailoverSuspended(_) | Reason::Maintenance(_) => ReasonKind::Maintenance,
             Reason::MoveNeedsPrimary { .. }

@@ -4,29 +4,31 @@
 //! timers and rollout progress live in the records, and a new leader continues from them. The state machine validates each
 //! step before applying it.
 //!
-//! Every stage reads the same immutable `Context`. Those that change records write to a `Draft`, whose difference from the
-//! stored records is the step. Only a stage that is given `Permits` can stop a working instance.
+//! A *stage* is a function that reads the `Context` and the `Draft`, and returns decisions. `Draft::perform` carries them out
+//! before the next stage is asked, and the draft's difference from the stored records is the step.
 //!
-//! | Stage | Decides | Writes |
-//! |---|---|---|
-//! | `scale` | The desired number of instances | Returns it |
-//! | `restarts` | Which incarnations the agents have started | The draft |
-//! | `election` | Who is primary | The draft's group |
-//! | `observe` | Instance states, from reports and timeouts | The draft |
-//! | `replace` | Which instances move to the target now, with `validation`, `prefetch` and `reload` | The draft, permits |
-//! | `count`, `relocate` | Which are added, removed or moved, with `budget` and `removal` | The draft, permits |
-//! | `upgrade` | When the data moves to another version | The draft's group |
-//! | `unknown` | When leases end, and which endpoints are a last resort | The draft |
-//! | `exposure` | The template of each start | The draft |
-//! | `place` | Hosts, with `sites`, `eligibility` and `rank` | The draft |
-//! | `lifecycle` | The hook that runs | The draft's group |
-//! | `status` | Phase and health | The draft's status; returns the problems |
+//! | Module | Decides |
+//! |---|---|
+//! | `restarts` | Which incarnations the agents have started |
+//! | `election` | Who is primary |
+//! | `observe` | Instance states, from reports and timeouts |
+//! | `replace` | Which instances move to the target now, with `validation`, `prefetch` and `reload` |
+//! | `count`, `relocate` | Which are added, removed or moved, with `budget` and `removal` |
+//! | `disruption` | What precedes each of their stops, with `permits` |
+//! | `upgrade` | When the data moves to another version |
+//! | `unknown` | When leases end, and which endpoints are a last resort |
+//! | `exposure` | The template of each start |
+//! | `place` | Hosts, with `sites`, `eligibility` and `rank` |
+//! | `lifecycle` | The hook that runs |
+//! | `status` | Phase, health and problems |
 //!
-//! `driver` runs them for a service without components, and [`crate::components`] for each group. A task has
+//! A service without components is planned as one group, and [`crate::components`] plans each of its own. A task has
 //! `tasks` instead, which uses a few of them. The stages follow these rules:
 //!
 //! - An instance is started or stopped only after the step that says so is committed.
 //! - An instance changes state at most once per step.
+//! - A group with roles is disrupted by one [`crate::operation`] at a time.
+//! - A step has no [hazard](service_machine::safety).
 //! - A running instance is never assumed to have stopped until its host reports it.
 //! - An operator's request takes precedence over the autoscaler.
 
@@ -35,6 +37,7 @@ mod budget;
 mod canary;
 mod context;
 mod count;
+mod decision;
 mod disruption;
 mod draft;
 mod election;
@@ -64,6 +67,7 @@ mod status;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod unknown;
 mod upgrade;
 mod validation;
@@ -72,7 +76,8 @@ pub(crate) mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::guard::Gate;
-use service_machine::{Desired, Group, GroupStep, ServiceRecords, Spec};
+use service_machine::safety::{self, Author, GroupState, Hazard, State, Target};
+use service_machine::{Desired, Group, GroupStep, ServiceRecords, Status};
 
 use crate::census::Census;
 use crate::change::{WaveIndex, needs_move};
@@ -80,8 +85,10 @@ use crate::components::Directive;
 use crate::driver::{Outcome, Pass, Snapshot};
 use crate::reason::{self, Reason};
 pub use assignments::{Assignment, GroupAssignment, assignment, assignments, erased_directories};
-use context::{Context, Goal};
-use draft::{Draft, Finished};
+pub(crate) use context::Context;
+use context::Goal;
+use decision::Decision;
+use draft::{Draft, Finished, Stage};
 pub use explain::{Explanation, HostVerdict, PlacedService};
 pub(crate) use host_view::HostLoads;
 pub use host_view::{HostSource, HostView, ReportChanges, Roster};
@@ -94,7 +101,6 @@ pub use observed::{
 use permits::Permits;
 pub use plan::{ServiceLimits, ServicePlan};
 pub use rebalance::{Move, Rebalance, propose_moves};
-use sites::SiteCounts;
 pub use sites::{is_cut_off, join_sites};
 pub(crate) use status::is_replaced_loss;
 
@@ -141,8 +147,8 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     if let Some(policy) = &spec.task {
         return tasks::plan(input, limits, spec, policy);
     }
-    let mut permits = Permits::new(permits::gate(all, input.now_ms, input.wall_ms));
-    let size = scale::decide(input, spec, &permits.gate);
+    let gate = permits::gate(all, input.now_ms, input.wall_ms);
+    let size = scale::decide(input, spec, &gate);
     let mut status = all.service.status.clone();
     status.instances = size.instances;
     let snapshot = Snapshot {
@@ -161,18 +167,17 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
         &mut status,
     );
 
-    let holds = pass.changes.holds(None, false);
-    let context = Context::new(input, limits, spec, &holds, size.instances);
-    let mut draft = Draft::new(&context, status, Group::default());
-    size.wake_ms.into_iter().for_each(|at_ms| draft.wake(at_ms));
-    let mut problems = run_stages(&context, &mut draft, &mut permits);
+    let directive = Directive::of_service(all, pass.changes.holds(None, false));
+    let context = Context::of_service(input, limits, spec, &directive, size.instances);
+    let (finished, mut problems) = plan_safely(&context, &status, gate);
     problems.extend(size.denial);
     let Finished {
         status,
         mut step,
         mut plan,
         ..
-    } = draft.finish();
+    } = finished;
+    size.wake_ms.into_iter().for_each(|at_ms| plan.wake(at_ms));
     step.load = (size.load != all.load).then(|| Box::new(size.load));
     volumes::plan_ungrouped_volumes(input, &mut plan);
     step.operations
@@ -193,53 +198,24 @@ pub fn plan_service(input: ServiceInput<'_>, limits: &ServiceLimits) -> ServiceP
     )
 }
 
-/// What the groups of one service share during a pass.
-pub(crate) struct ServiceContext<'a> {
-    /// The desired spec of the whole service.
-    pub spec: &'a Spec,
-    pub gate: &'a mut Gate,
-    pub sites: &'a SiteCounts,
-}
-
-/// Plans one group. `input.records` presents it as a service of its own. The result has no step, and at most one
+/// Plans one group of a component, with the `gate` that all groups of a pass share. The result has no step, and at most one
 /// entry in `groups`.
-pub(crate) fn plan_group(
-    input: ServiceInput<'_>,
-    limits: &ServiceLimits,
-    group: &Group,
-    directive: &Directive,
-    service: ServiceContext<'_>,
-) -> ServicePlan {
-    let Some(spec) = input.records.spec() else {
-        return ServicePlan::default();
+pub(crate) fn plan_group(context: &Context<'_>, gate: &mut Gate) -> ServicePlan {
+    let status = Status {
+        instances: context.spec.scaling.min,
+        ..context.stored_status().clone()
     };
-    let context = Context {
-        root: service.spec,
-        service_sites: Some(service.sites),
-        directive: Some(directive),
-        ..Context::new(input, limits, spec, &directive.holds, spec.scaling.min)
-    };
-    let mut draft = Draft::new(&context, group.status.clone(), group.clone());
-    draft.status.instances = spec.scaling.min;
-    let mut permits = Permits::new(std::mem::take(service.gate));
-    let problems = run_stages(&context, &mut draft, &mut permits);
-    *service.gate = permits.gate;
-
-    let Finished {
-        mut status,
-        group: next,
-        step,
-        mut plan,
-    } = draft.finish();
-    reason::explain(&mut status, &problems);
+    let (mut finished, problems) = plan_safely(context, &status, std::mem::take(gate));
+    *gate = finished.gate;
+    reason::explain(&mut finished.status, &problems);
     let next = Group {
-        status,
-        version: directive.version,
-        restarts: directive.restarts,
-        ..next
+        status: finished.status,
+        version: context.directive.version,
+        restarts: context.directive.restarts,
+        ..finished.group
     };
-    plan.denied = permits.denied;
-    if next != *group || !step.instances.is_empty() || !step.removed.is_empty() {
+    let Finished { step, mut plan, .. } = finished;
+    if Some(&next) != context.record || !step.instances.is_empty() || !step.removed.is_empty() {
         plan.groups.push(GroupStep {
             group: next,
             instances: step.instances,
@@ -249,29 +225,102 @@ pub(crate) fn plan_group(
     plan
 }
 
-/// Returns what is wrong with the group, the most important first.
-fn run_stages(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) -> Vec<Reason> {
-    restarts::record_local_restarts(context, draft);
-    upgrade::end_if_interrupted(context, draft);
-    election::elect(context, draft);
-    observe::observe(context, draft);
-    permits::count_new_failures(context, draft, permits);
-    disruption::restart_permit_holders(context, draft, permits);
-    disruption::leave_stopping_host(context, draft);
-    replace::replace(context, draft, permits);
-    count::reconcile_count(context, draft, permits);
-    upgrade::advance(context, draft, permits);
-    unknown::time_leases(context, draft);
-    unknown::end_presumptions(context, draft);
-    exposure::assign_templates(context, draft);
-    place::place(context, draft);
-    lifecycle::run_hooks(context, draft, permits);
-    let upgrading = upgrade::explain(context, draft);
-    draft.blocked = draft.blocked.take().or(upgrading);
-    count::delete_finished(context, draft);
-    election::label_roles(context, draft);
-    permits::mark_budget_use(context, draft, permits);
-    canary::share_canary_traffic(context, draft);
-    status::update_status(context, draft);
-    status::problems(context, draft, permits)
+/// Runs the stages. `apply` would drop a step with a hazard, and a failover with it, so the group is then planned again without
+/// its voluntary changes. Also returns what is wrong with the group, the most important first.
+fn plan_safely(context: &Context<'_>, status: &Status, gate: Gate) -> (Finished, Vec<Reason>) {
+    let (finished, problems) = run_stages(context, status, gate);
+    let hazards = hazards_of(context, &finished);
+    if hazards.is_empty() {
+        return (finished, problems);
+    }
+    let restricted = Context {
+        holds_still: true,
+        ..context.clone()
+    };
+    let (mut finished, mut problems) = run_stages(&restricted, status, finished.gate);
+    problems.push(Reason::Hazard(safety::describe(&hazards)));
+    finished.plan.hazards = hazards;
+    (finished, problems)
+}
+
+fn hazards_of(context: &Context<'_>, finished: &Finished) -> Vec<Hazard> {
+    let next = context.record.and(Some(&finished.group));
+    let old = GroupState {
+        id: finished.group.id.clone(),
+        record: context.record,
+        part: Some(context.spec),
+        instances: context.stored.clone(),
+        ..GroupState::default()
+    };
+    let new = old.with(next, &finished.step.instances, &finished.step.removed);
+    let target = Target::new(&context.input.records.service, context.root);
+    let now_ms = context.input.now_ms;
+    safety::hazards(
+        &State::of_group(target, old),
+        &State::of_group(target, new),
+        Author::Planner { now_ms },
+    )
+}
+
+/// What follows from the reports.
+const OBSERVED: [&[Stage]; 4] = [
+    &[
+        Stage::Each(restarts::record_local_restart),
+        Stage::Once(upgrade::end_if_interrupted),
+    ],
+    election::ELECT,
+    observe::OBSERVE,
+    &[
+        Stage::Once(permits::count_new_failures),
+        Stage::Once(disruption::leave_stopping_host),
+    ],
+];
+
+/// What the target asks for.
+const VOLUNTARY: [&[Stage]; 7] = [
+    &[
+        Stage::EachMovable(observe::finish_drain),
+        Stage::Selected(disruption::permit_holders, disruption::restart_permit_holder),
+    ],
+    replace::REPLACE,
+    count::REQUESTS,
+    relocate::RELOCATE,
+    count::RESIZE,
+    count::STOP_REMOVED,
+    upgrade::ADVANCE,
+];
+
+const STARTS: &[Stage] = &[
+    Stage::Once(election::distrust_replicas),
+    Stage::Each(unknown::time_lease),
+    Stage::Once(unknown::end_presumptions),
+    Stage::Each(exposure::assign_template),
+    Stage::Repeated(place::place_next),
+];
+
+const SUMMARY: &[Stage] = &[
+    Stage::Once(upgrade::explain),
+    Stage::Once(count::delete_finished),
+    Stage::Each(election::label_role),
+    Stage::Once(permits::mark_budget_use),
+    Stage::Once(canary::share_canary_traffic),
+    Stage::Once(status::update_status),
+];
+
+fn run_stages(context: &Context<'_>, status: &Status, gate: Gate) -> (Finished, Vec<Reason>) {
+    let mut draft = Draft::new(context, status.clone(), gate);
+    let rest: &[&[Stage]] = if context.holds_still {
+        &[STARTS, SUMMARY]
+    } else {
+        &[&VOLUNTARY[..], &[STARTS, lifecycle::HOOKS, SUMMARY]].concat()
+    };
+    for section in OBSERVED.iter().chain(rest) {
+        draft.run(context, section);
+    }
+    let problems = status::problems(context, &draft);
+    (draft.finish(), problems)
+}
+
+fn end_unless_running(context: &Context<'_>, _draft: &Draft<'_>) -> Vec<Decision> {
+    Vec::from_iter((!context.is_running()).then_some(Decision::EndSection))
 }

@@ -1,8 +1,9 @@
-//! Shared test fixture: an in-memory partition driven by the real state machine.
+//! Shared test fixtures: an in-memory partition driven by the real state machine, and the model of a service on it.
 
 pub mod agent;
 pub mod programs;
 pub mod random;
+pub mod world;
 
 use machine::command::{BATCH_FORMAT, Batch};
 use machine::outcome::CommandResult;

@@ -12,8 +12,10 @@ mod group;
 mod guard;
 mod job;
 mod operation;
+mod safety;
 mod step;
 mod task;
+mod version;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -26,7 +28,8 @@ use crate::change::{ChangePlan, PlanKind, PlanState};
 use crate::guard::Initiator;
 use crate::managed::Requester;
 use crate::record::SERVICE;
-use crate::{Change, Event, Family, Service, ServiceCommand, Spec, read, truncate_text};
+use crate::safety::SafetyCheck;
+use crate::{Change, Event, Family, Service, ServiceCommand, ServiceRecords, Spec, read, truncate_text};
 use guard::GuardEdit;
 use machine::apply::kv_write::Write;
 use machine::apply::{CommandError, Context, refusal, refusal_with_detail};
@@ -67,10 +70,15 @@ pub(crate) fn apply(
         service,
         records: BTreeMap::new(),
         force: command.force,
+        check: command.check.clone(),
         specs: BTreeMap::new(),
         bumps_generation: !is_job_change(change),
     };
     let result = dispatch(&mut edit, change, command.requester())?;
+    // A step has been checked group by group.
+    if !matches!(change, Change::Step(_) | Change::Reconcile(_)) {
+        edit.check_command()?;
+    }
     if let Some(policies) = command.policies.as_ref().filter(|_| edit.stored.is_none()) {
         edit.set_policies(policies)?;
     }
@@ -159,6 +167,8 @@ struct Edit<'c, 'v> {
     bumps_generation: bool,
     /// See [`ServiceCommand::force`].
     force: bool,
+    /// See [`ServiceCommand::check`].
+    check: Option<SafetyCheck>,
     /// The specs decoded so far, by version.
     specs: BTreeMap<u64, Option<Rc<Spec>>>,
     /// See [`ServiceCommand::initiator`].
@@ -176,6 +186,11 @@ impl Edit<'_, '_> {
         let spec = version.map(|version| Rc::new(version.spec));
         self.specs.insert(number, spec.clone());
         Ok(spec)
+    }
+
+    /// All records as they were before this command.
+    fn stored_records(&self) -> Result<ServiceRecords, ViewError> {
+        Ok(read::service_records(&self.context.overlay, self.space)?.unwrap_or_default())
     }
 
     /// Whether the log has reached [`ROLLOUTS_FORMAT`].

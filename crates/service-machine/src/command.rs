@@ -14,6 +14,7 @@ use super::load::{Load, Report};
 use super::managed::{ManagingResource, Requester};
 use super::operation::Operation;
 use super::record::{Instance, InstanceIntent, Status};
+use super::safety::SafetyCheck;
 use super::spec::Spec;
 use super::state::Desired;
 use super::task::{Prerequisite, StartRun};
@@ -35,7 +36,7 @@ pub struct ServiceCommand {
                 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
     )]
     pub change: Option<Change>,
-    /// Applies the change even if it abandons the only copy of an instance's data.
+    /// Applies the change whatever its hazards.
     #[prost(bool, tag = "100")]
     pub force: bool,
     /// Who has requested the change. The guard treats `None` as anonymous.
@@ -50,6 +51,9 @@ pub struct ServiceCommand {
     /// See `holdfast.v1.ApplyServiceRequest.take_over`.
     #[prost(bool, tag = "104")]
     pub take_over: bool,
+    /// Set once the cluster has the version for it.
+    #[prost(message, optional, tag = "105")]
+    pub check: Option<SafetyCheck>,
 }
 
 impl From<Change> for ServiceCommand {

@@ -49,6 +49,7 @@ impl ExtensionCommand for ServiceCommand {
         let streams = |part: &Spec| part.declines_backups() || part.hooks.values().any(|hook| hook.stream);
         Properties {
             min_cluster_version: match &self.change {
+                _ if self.check.is_some() => crate::safety::CHECKS_EVERY_CHANGE,
                 Some(Change::Apply(apply)) if any_part(&apply.spec, has_tls) => crate::ISSUES_CERTIFICATES,
                 Some(Change::Apply(apply)) if any_part(&apply.spec, streams) => STREAMS_BACKUPS,
                 Some(Change::StartBackup(start)) if start.is_scheduled => STREAMS_BACKUPS,

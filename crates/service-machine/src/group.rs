@@ -4,6 +4,8 @@
 //! [`Replication`] is the state of the failover protocol, which docs/design/failover.md explains. The rule that
 //! makes a promotion safe is here, so that the planner follows the same rule that `apply` enforces.
 
+mod member;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,6 +14,7 @@ use types::injected_bug::{self, InjectedBug};
 use super::Phase;
 use super::record::Status;
 use super::upgrade::Upgrade;
+pub use member::{Member, MemberEvent, MemberState};
 
 /// The key range of all [`Group`] records: inclusive start, exclusive end.
 pub const GROUPS: (&[u8], &[u8]) = (b"group/", b"group0");
@@ -226,45 +229,6 @@ pub enum RolePhase {
     Promoting = 3,
     /// The primary accepts writes.
     Serving = 4,
-}
-
-/// An instance that takes part in replication.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Member {
-    #[prost(uint64, tag = "1")]
-    pub instance: u64,
-    /// The incarnation whose log is a prefix of the primary's and contains every write that the member has
-    /// acknowledged; 0 if that is not known. A restart therefore ends the trust.
-    #[prost(uint64, tag = "2")]
-    pub trusted: u64,
-    /// Whether the trusted incarnation has a full copy, because it has reached `target`.
-    #[prost(bool, tag = "3")]
-    pub in_sync: bool,
-    /// The incarnation that has been assigned to follow the current primary; 0 for none.
-    #[prost(uint64, tag = "4")]
-    pub follows: u64,
-    /// Whether it has been assigned to follow a primary, and has not been seen fenced or stopped since.
-    #[prost(bool, tag = "5")]
-    pub may_acknowledge: bool,
-    /// The [`Replication::round`] from which `target` is taken; 0 if none has been requested.
-    #[prost(uint64, tag = "6")]
-    pub round: u64,
-    /// A position of the primary that the member has to reach, or that the others have to reach if it is leaving.
-    #[prost(uint64, optional, tag = "7")]
-    pub target: Option<u64>,
-    /// Whether it is being fenced and removed from the membership.
-    #[prost(bool, tag = "8")]
-    pub leaving: bool,
-    /// What is known about the part of its log that the primary lacks.
-    #[prost(enumeration = "Tail", tag = "9")]
-    pub tail: i32,
-    /// Whether it may have such a tail, and has not been assigned to follow the primary since. Being ahead then says
-    /// nothing about the primary's data.
-    #[prost(bool, tag = "10")]
-    pub diverged: bool,
-    /// Set from the request for its fence until it is in sync again.
-    #[prost(message, optional, tag = "11")]
-    pub restart: Option<PlannedRestart>,
 }
 
 /// A replica that is fenced before the planner restarts it, so that it is known what it must come back with.

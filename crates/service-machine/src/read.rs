@@ -199,7 +199,8 @@ pub fn volume(view: &dyn View, space: Space, id: VolumeId) -> Result<Option<Volu
 }
 
 /// Reads the record under one key.
-fn one<M: prost::Message + Default>(
+/// Reads the record with this key.
+pub fn one<M: prost::Message + Default>(
     view: &dyn View,
     space: Space,
     key: &[u8],

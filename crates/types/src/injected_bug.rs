@@ -112,6 +112,12 @@ injected_bugs! {
     RestartTrusted = "restart-trusted",
     /// A failover promotes the replica with the lowest position.
     LaggardPromoted = "laggard-promoted",
+    /// An asynchronous primary is stopped for a restart while a departing replica could succeed it.
+    PrimaryStoppedEarly = "primary-stopped-early",
+    /// The removal of a shard is final before its instances have stopped, so an abort brings it back empty.
+    ShardRemovedEarly = "shard-removed-early",
+    /// A volume can be attached to an instance that a primary then overwrites.
+    AttachOverwrites = "attach-overwrites",
     /// A node keeps trusting its copy of the access policy although it cannot confirm it.
     StalePolicyTrusted = "stale-policy-trusted",
     /// The permits of one step are not counted against each other.

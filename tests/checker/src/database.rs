@@ -6,7 +6,8 @@
 //! only as safe as the sequence of `fence`, `promote` and `follow` calls that it receives.
 //!
 //! The property: a member that is promoted in some term has every write that was acknowledged in an earlier
-//! term, whether before or after that promotion.
+//! term, whether before or after that promotion. That holds with asynchronous replication too, except for the writes that
+//! a test [excuses](Database::excuse).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,9 +49,21 @@ pub struct Status {
     pub empty: bool,
 }
 
+/// What a member has stored.
+#[derive(Debug, Default)]
+pub struct Disk {
+    /// Its writes, in order.
+    pub log: Vec<u64>,
+    bootstrapped: bool,
+}
+
 #[derive(Debug, Default)]
 struct Member {
     running: bool,
+    /// The number of replicas that have to acknowledge its writes.
+    acks: usize,
+    /// Whether the writes that it takes now may be lost.
+    is_excused: bool,
     role: Role,
     log: Vec<u64>,
     bootstrapped: bool,
@@ -67,7 +80,12 @@ struct Member {
 /// The members of one replication group.
 #[derive(Debug, Default)]
 pub struct Database {
+    /// That of a new member.
     acks: usize,
+    /// Whether it owns no keys, and so takes no writes.
+    is_closed: bool,
+    /// The last write that may be lost.
+    excused: u64,
     members: BTreeMap<u64, Member>,
     writes: u64,
     acknowledged: BTreeSet<u64>,
@@ -79,7 +97,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// Creates a group in which `acks` replicas acknowledge each write. With 0, any write may be lost.
+    /// Creates a group in which `acks` replicas acknowledge each write.
     pub fn new(acks: u32) -> Database {
         Database {
             acks: acks as usize,
@@ -87,9 +105,85 @@ impl Database {
         }
     }
 
+    /// Creates an asynchronous group whose writes have higher ids than `write`.
+    pub fn after_write(write: u64) -> Database {
+        Database {
+            writes: write,
+            ..Database::default()
+        }
+    }
+
     /// Starts a member, with its data if it has run before.
     pub fn start(&mut self, id: u64) {
-        self.members.entry(id).or_default().running = true;
+        self.start_with(id, None);
+    }
+
+    /// Like [`Database::start`], but with the data of `disk` if there is one.
+    pub fn start_with(&mut self, id: u64, disk: Option<Disk>) {
+        let member = self.members.entry(id).or_insert_with(|| Member {
+            acks: self.acks,
+            ..Member::default()
+        });
+        member.running = true;
+        if let Some(disk) = disk {
+            member.log = disk.log;
+            member.bootstrapped = disk.bootstrapped;
+        }
+    }
+
+    /// Removes a member, and returns its data.
+    pub fn take_disk(&mut self, id: u64) -> Option<Disk> {
+        let Member {
+            log, bootstrapped, ..
+        } = self.members.remove(&id)?;
+        Some(Disk { log, bootstrapped })
+    }
+
+    /// Sets the number of replicas that have to acknowledge a member's writes.
+    pub fn configure(&mut self, id: u64, acks: u32) {
+        self.members
+            .entry(id)
+            .and_modify(|member| member.acks = acks as usize);
+    }
+
+    /// That number.
+    pub fn acks(&self, id: u64) -> u32 {
+        self.members.get(&id).map_or(0, |member| member.acks as u32)
+    }
+
+    /// Whether a member acknowledges writes by itself, or is still alone with one that it has.
+    pub fn is_asynchronous(&self, id: u64) -> bool {
+        let mut others = self.members.iter().filter(|(other, _)| **other != id);
+        let is_copied =
+            |write: &u64| others.any(|(_, member)| member.log.iter().rev().any(|own| own == write));
+        self.acks(id) == 0 || !self.acknowledged.last().is_none_or(is_copied)
+    }
+
+    /// Sets whether a member has a fault that excuses the loss of writes. That takes effect while it is the latest primary, or
+    /// acts as one, and covers all writes so far.
+    pub fn excuse(&mut self, id: u64, is_excused: bool) {
+        self.members
+            .entry(id)
+            .and_modify(|member| member.is_excused = is_excused);
+        if is_excused && id == self.newest.1 {
+            self.excused = self.writes;
+        }
+    }
+
+    /// Makes the group refuse writes, because its keys are moving to another.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// Makes the group take writes again.
+    pub fn open(&mut self) {
+        self.is_closed = false;
+    }
+
+    /// Closes the group, and ends its responsibility for the writes so far.
+    pub fn disown(&mut self) {
+        self.close();
+        self.acknowledged.clear();
     }
 
     /// Stops a member. Only one member at a time loses data; any other loses its position instead, so that
@@ -167,9 +261,10 @@ impl Database {
             return;
         }
         let held: BTreeSet<u64> = log.iter().copied().collect();
-        let is_excused = self.acks == 0 || self.forced.first().is_some_and(|forced| *forced <= term);
+        let is_forced = self.forced.first().is_some_and(|forced| *forced <= term);
         self.forced.retain(|forced| *forced > term);
-        if let Some(write) = self.acknowledged.difference(&held).next().filter(|_| !is_excused) {
+        let mut lost = self.acknowledged.difference(&held);
+        if !is_forced && let Some(write) = lost.find(|write| **write > self.excused) {
             let text = format!("member {id} was promoted in term {term} without acknowledged write {write}");
             self.violations.push(text);
         }
@@ -191,12 +286,40 @@ impl Database {
 
     /// Appends a write on a member that considers itself primary, and returns the write's id.
     pub fn write(&mut self, id: u64) -> Option<u64> {
+        if self.is_closed {
+            return None;
+        }
         let write = self.writes + 1;
         let member = self.running_mut(id)?;
         matches!(member.role, Role::Primary(_)).then(|| member.log.push(write))?;
+        if member.is_excused {
+            self.excused = write;
+        }
         self.writes = write;
         self.acknowledge(id);
         Some(write)
+    }
+
+    /// Like [`Database::write`], on the latest primary.
+    pub fn write_on_primary(&mut self) -> Option<u64> {
+        self.write(self.newest.1)
+    }
+
+    /// Whether the latest primary may still acknowledge a write.
+    pub fn is_pending(&self, write: u64) -> bool {
+        let primary = self.members.get(&self.newest.1);
+        primary.is_some_and(|primary| {
+            primary
+                .log
+                .iter()
+                .skip(primary.pending_from)
+                .any(|own| *own == write)
+        })
+    }
+
+    /// A member's writes.
+    pub fn log(&self, id: u64) -> &[u64] {
+        self.members.get(&id).map_or(&[], |member| &member.log)
     }
 
     /// Lets a replica link to its upstream if that is a primary, and copy up to `limit` writes.
@@ -266,8 +389,10 @@ impl Database {
 
     /// Returns whether a member has every acknowledged write.
     pub fn is_complete(&self, id: u64) -> bool {
-        let log = self.members.get(&id).map_or(&[][..], |member| &member.log);
-        let held = log.iter().filter(|write| self.acknowledged.contains(write));
+        let held = self
+            .log(id)
+            .iter()
+            .filter(|write| self.acknowledged.contains(write));
         held.count() == self.acknowledged.len()
     }
 
@@ -297,15 +422,16 @@ impl Database {
         lengths.push(primary.log.len());
         lengths.sort_unstable_by(|a, b| b.cmp(a));
         let end = lengths
-            .get(self.acks)
+            .get(primary.acks)
             .copied()
             .unwrap_or(0)
             .max(primary.pending_from);
         let (newest_term, newest_id, newest_log) = &self.newest;
-        for write in &primary.log[primary.pending_from..end] {
+        let first = if self.is_closed { end } else { primary.pending_from };
+        for write in &primary.log[first..end] {
             if term >= *newest_term || id == *newest_id || newest_log.contains(write) {
                 self.acknowledged.insert(*write);
-            } else if self.acks > 0 {
+            } else if *write > self.excused {
                 self.violations.push(format!(
                     "member {id} acknowledged write {write} in term {term}, after member {newest_id} was promoted \
                      without it in term {newest_term}"
@@ -368,6 +494,19 @@ mod tests {
         database.write(1);
         database.replicate(3, 10);
         assert!(database.violations()[0].contains("acknowledged write 2 in term 1"));
+    }
+
+    #[test]
+    fn an_asynchronous_write_may_be_lost_only_to_a_fault_of_its_primary() {
+        for (faulty, is_lost) in [(1, false), (2, true)] {
+            let mut database = lagging();
+            database.configure(1, 0);
+            database.write(1);
+            assert!(database.is_asynchronous(1));
+            database.excuse(faulty, true);
+            database.promote(2, 2);
+            assert_eq!(!database.violations().is_empty(), is_lost);
+        }
     }
 
     #[test]

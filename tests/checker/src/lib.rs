@@ -14,6 +14,7 @@ pub mod database;
 pub mod edn;
 pub mod history;
 pub mod lease;
+pub mod ledger;
 pub mod linear;
 pub mod lock;
 pub mod membership;

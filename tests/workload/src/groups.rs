@@ -4,8 +4,11 @@
 //! are killed, hosts lose power or their connections to controllers, and the database keeps accepting writes on
 //! every member that considers itself primary.
 //!
-//! No promoted member may lack an acknowledged write, and no data directory may be erased. After all faults are
-//! healed, the group must converge to one primary whose replicas have every acknowledged write.
+//! Some runs replicate asynchronously, and some add and remove a second shard, which hands its rows to the first.
+//!
+//! No promoted member may lack an acknowledged write, no shard may end with rows, and no data directory may be erased. Only
+//! asynchronous replication in a run with faults may lose writes. After all faults are healed, each group must converge to one
+//! primary whose replicas have every acknowledged write.
 
 pub(crate) mod program;
 pub(crate) mod requests;
@@ -25,7 +28,7 @@ use crate::record::{Checker, DynRecorder, History, ProcessId, Recorder, classify
 use crate::services::convergence_gap;
 use crate::{Finding, Workload};
 use program::DatabaseProgram;
-use requests::{Request, Response, Version};
+use requests::{Member, Request, Response, Version};
 
 /// The namespace of the service, and the name of its hosts' pool.
 pub(crate) const NAMESPACE: &str = "groups";
@@ -50,6 +53,8 @@ pub struct Groups {
 struct Group {
     /// The number of replicas that acknowledge each write.
     acks: u32,
+    /// The highest number of shards.
+    max_shards: u32,
     hosts: Hosts,
     program: Arc<DatabaseProgram>,
     _load: AbortOnDropHandle<()>,
@@ -57,7 +62,13 @@ struct Group {
 
 impl Group {
     fn start(client: &Client) -> std::io::Result<Group> {
-        let acks = if client.once_in(4) { 2 } else { 1 };
+        // Only a run without faults can tell whether asynchronous replication has lost a write for no reason.
+        let is_asynchronous = client.once_in(if client.context.fault_free { 2 } else { 8 });
+        let acks = if is_asynchronous {
+            0
+        } else {
+            1 + u32::from(client.once_in(4))
+        };
         let mut program = DatabaseProgram::new(acks, &client.context);
         program.is_firewalled = client.once_in(2);
         let program = Arc::new(program);
@@ -70,6 +81,7 @@ impl Group {
         };
         Ok(Group {
             acks,
+            max_shards: 1 + u32::from(client.once_in(3)),
             hosts: Hosts::start(client, &pool)?,
             _load: AbortOnDropHandle::new(tokio::spawn(program.clone().run_load())),
             program,
@@ -80,6 +92,7 @@ impl Group {
     fn version(&self, number: u64, spare: u32) -> Version {
         Version {
             number,
+            shards: self.max_shards,
             instances: self.acks + 2 + spare,
             acks: self.acks,
         }
@@ -109,14 +122,16 @@ impl Group {
             .get(requests::service())
             .await;
         let view = view.map_err(|status| status.to_string())?.into_inner();
-        let group = requests::topology(channel)
+        let groups = requests::topology(channel)
             .await
             .map_err(|status| status.to_string())?;
-        let instances = version.instances as usize;
+        let instances = (version.instances * version.shards) as usize;
+        let in_group = |group: &v1::GroupInfo| self.program.convergence_gap(group.shard, group.primary);
         let gap = convergence_gap(&view, instances)
             .or_else(|| (running != instances).then(|| format!("{running} instances are running")))
-            .or_else(|| self.program.convergence_gap(group.primary));
-        gap.map_or(Ok(()), |gap| Err(format!("{gap}; {}", describe(&group))))
+            .or_else(|| groups.iter().find_map(in_group));
+        let groups: Vec<String> = groups.iter().map(describe).collect();
+        gap.map_or(Ok(()), |gap| Err(format!("{gap}; {}", groups.join("; "))))
     }
 }
 
@@ -164,8 +179,8 @@ impl Workload for Groups {
             let response = self
                 .record
                 .run(&client, &mut process_id, node, request.clone(), call);
-            if let Some(Response::Topology { term, .. }) = response.await {
-                self.group().program.observe_term(term);
+            if let Some(Response::Topology { terms }) = response.await {
+                self.group().program.observe_terms(&terms);
             }
             // The think time factor does not apply, because `CHANGE_INTERVAL_MS` sets the pace.
             tokio::time::sleep(std::time::Duration::from_millis(500 + client.below(1000))).await;
@@ -212,14 +227,20 @@ impl Groups {
                 let number = self
                     .versions
                     .fetch_add(u64::from(client.once_in(2)), Ordering::Relaxed);
-                Request::Apply(group.version(number, client.below(3) as u32))
+                let mut version = group.version(number, client.below(3) as u32);
+                version.shards = 1 + client.below(group.max_shards.into()) as u32;
+                // A single member cannot survive a fault.
+                if group.acks == 0 && client.context.fault_free && client.once_in(3) {
+                    version.instances = 1;
+                }
+                Request::Apply(version)
             }
             (2, _) => Request::Drain(client.once_in(2).then(|| client.below(HOSTS) + 1)),
-            (3, _) => Request::Switchover(0),
+            (3, _) => Request::Switchover(Member::default()),
             (4 | 5, Some(instance)) => Request::Switchover(instance),
-            (6, Some(instance)) => Request::Replace(instance),
+            (6, Some(instance)) => Request::Replace(instance.id),
             (_, Some(instance)) if !client.context.fault_free => {
-                group.hosts.kill(instance);
+                group.hosts.kill(instance.id);
                 Request::Topology
             }
             _ => Request::Topology,
@@ -239,9 +260,11 @@ impl Checker for Groups {
             .iter()
             .enumerate()
             .filter_map(|(at, operation)| {
-                let Response::Topology { term, .. } = operation.response()? else {
+                let Response::Topology { terms } = operation.response()? else {
                     return None;
                 };
+                // Only the first shard is never removed.
+                let (_, term) = terms.iter().find(|(shard, _)| *shard == 0)?;
                 Some((at, operation.call_ns, operation.return_ns, *term))
             });
         let regressions = checker::monotonic::find_regressions(&reads.collect::<Vec<_>>());

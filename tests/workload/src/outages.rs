@@ -186,6 +186,7 @@ fn web_request() -> v1::ApplyServiceRequest {
 fn database_request() -> v1::ApplyServiceRequest {
     let version = Version {
         number: 0,
+        shards: 1,
         instances: INSTANCES,
         acks: 1,
     };
@@ -267,7 +268,7 @@ impl Workload for Outages {
             expect_ready(client).await.map_err(|status| status.to_string())?;
             let program = &self.fleet().program;
             let primary = program.primaries().pop().unwrap_or_default();
-            program.convergence_gap(primary).map_or(Ok(()), Err)?;
+            program.convergence_gap(0, primary).map_or(Ok(()), Err)?;
         }
         self.record.with_metadata(|metadata| *metadata = violations);
         Ok(())

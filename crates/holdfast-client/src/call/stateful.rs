@@ -129,7 +129,7 @@ impl Client {
         let message = v1::SwitchoverRequest {
             group: Some(group_request(service, component, shard)),
             to: to.unwrap_or(0),
-            force: self.force,
+            force: self.force.as_deref() == Some(crate::FORCE_EVERYTHING),
         };
         write_with_metadata!(self, "Groups.Switchover", switchover, message)
     }

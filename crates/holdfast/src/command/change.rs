@@ -2,7 +2,7 @@
 
 pub mod render;
 
-use super::service::change::Force;
+use super::force::Force;
 use super::service::display::missing;
 use super::service::show::with_service_hint;
 use super::service::warnings;
@@ -160,8 +160,17 @@ impl Target {
         session: &Session,
         request: impl Future<Output = std::result::Result<T, holdfast_client::Error>>,
     ) -> Result<T> {
+        self.explain(session, session.call(request).await).await
+    }
+
+    /// Adds a hint if the service or the plan is missing.
+    async fn explain<T>(
+        &self,
+        session: &Session,
+        response: std::result::Result<T, holdfast_client::Error>,
+    ) -> Result<T> {
         let hint = format!("list them with: holdfast change list {}", self.service);
-        with_service_hint(session, &self.service, session.call(request).await, hint).await
+        with_service_hint(session, &self.service, response, hint).await
     }
 
     async fn get(&self, session: &Session) -> Result<v1::ChangePlan> {
@@ -176,10 +185,7 @@ pub async fn run(session: Session, args: Args) -> Result {
         service: None,
         namespace: None,
     });
-    let session = &match &command {
-        Command::Plan(Preview { force, .. }) | Command::Abort { force, .. } => force.apply(session),
-        _ => session,
-    };
+    let session = &session;
     if matches!(
         command,
         Command::Plan(Preview { mermaid: true, .. }) | Command::Show { mermaid: true, .. }
@@ -222,11 +228,12 @@ pub async fn run(session: Session, args: Args) -> Result {
                 .await?,
             "approved",
         ),
-        Command::Abort { target: it, .. } => (
-            it,
-            it.call(session, cluster.abort_change(&it.service, it.id)).await?,
-            "aborted",
-        ),
+        Command::Abort { target: it, force } => {
+            let abort = force.call(session, async |cluster| {
+                cluster.abort_change(&it.service, it.id).await
+            });
+            (it, it.explain(session, abort.await).await?, "aborted")
+        }
     };
     let service = &target.service;
     let plan = response.id;
@@ -241,7 +248,8 @@ pub async fn run(session: Session, args: Args) -> Result {
     session.output.done(&done, text)
 }
 
-fn show(session: &Session, plan: &v1::ChangePlan, as_mermaid: bool) -> Result {
+/// Prints a plan.
+pub(super) fn show(session: &Session, plan: &v1::ChangePlan, as_mermaid: bool) -> Result {
     if as_mermaid {
         print(&render::mermaid(plan))
     } else {
@@ -283,8 +291,10 @@ async fn preview(session: &Session, args: &Preview) -> Result<v1::ChangePlan> {
     }
     let service = ServiceName::new(&request.namespace, &request.name);
     let proposed = request.spec.clone();
-    let plan = session.call(session.cluster.preview_change(request)).await;
-    let plan = plan.map_err(|error| match args.file {
+    let plan = args.force.call(session, async |cluster| {
+        cluster.preview_change(request.clone()).await
+    });
+    let plan = plan.await.map_err(|error| match args.file {
         Some(_) => missing(
             error,
             "a new service has no plan; see: holdfast service apply FILE --dry-run",

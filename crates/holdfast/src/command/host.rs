@@ -5,7 +5,7 @@ mod orphans;
 
 use super::Session;
 use super::confirm::confirm;
-use super::service::change::Force;
+use super::force::Force;
 use super::service::display::or_dash;
 use super::site::view::age;
 use crate::failure::{Failure, Result};
@@ -112,9 +112,11 @@ pub async fn run(session: Session, args: Args) -> Result {
         Command::Orphans(args) => orphans::run(&session, args).await,
         Command::Drain { host, force } => {
             let hosts = hosts().await?;
-            set_draining(&force.apply(session), find(&hosts, &host)?, true).await
+            set_draining(&session, find(&hosts, &host)?, true, &force).await
         }
-        Command::Undrain { host } => set_draining(&session, find(&hosts().await?, &host)?, false).await,
+        Command::Undrain { host } => {
+            set_draining(&session, find(&hosts().await?, &host)?, false, &Force::default()).await
+        }
         Command::Remove { host, yes } => remove(&session, find(&hosts().await?, &host)?, yes).await,
     }
 }
@@ -147,9 +149,11 @@ pub fn find<'a>(hosts: &'a [v1::Host], query: &str) -> Result<&'a v1::Host> {
     found.ok_or_else(none)
 }
 
-async fn set_draining(session: &Session, host: &v1::Host, leaving: bool) -> Result {
-    let after = session
-        .call(session.cluster.set_host_draining(host.id, leaving))
+async fn set_draining(session: &Session, host: &v1::Host, leaving: bool, force: &Force) -> Result {
+    let after = force
+        .call(session, async |cluster| {
+            cluster.set_host_draining(host.id, leaving).await
+        })
         .await?;
     let name = &after.name;
     let text = match (leaving, after.instances) {

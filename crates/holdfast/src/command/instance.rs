@@ -3,7 +3,7 @@
 mod exec;
 
 use super::Session;
-use super::service::change::Force;
+use super::force::Force;
 use super::service::display::state;
 use super::service::hosts::HostNames;
 use super::service::names::{InstanceRef, list_hint, name};
@@ -140,24 +140,42 @@ pub async fn run(session: Session, args: Args) -> Result {
         Command::Exec(args) => exec::run(&session, args).await,
         Command::Offline(target) => {
             let text = "is stopping; its ordinal, host and data are kept";
-            set_desired(&session, &target, v1::Wish::Offline, "offline", text).await
+            set_desired(
+                &session,
+                &target,
+                v1::Wish::Offline,
+                "offline",
+                text,
+                &Force::default(),
+            )
+            .await
         }
         Command::Online(target) => {
-            set_desired(&session, &target, v1::Wish::Same, "online", "is starting").await
+            set_desired(
+                &session,
+                &target,
+                v1::Wish::Same,
+                "online",
+                "is starting",
+                &Force::default(),
+            )
+            .await
         }
         Command::Replace { target, force } => {
             let text = "is being replaced; its data is retained";
-            set_desired(&force.apply(session), &target, v1::Wish::Gone, "replaced", text).await
+            set_desired(&session, &target, v1::Wish::Gone, "replaced", text, &force).await
         }
-        Command::Remove { target, force } => remove(&force.apply(session), &target).await,
+        Command::Remove { target, force } => remove(&session, &target, &force).await,
     }
 }
 
-async fn remove(session: &Session, target: &Target) -> Result {
+async fn remove(session: &Session, target: &Target, force: &Force) -> Result {
     let service = &target.service;
     let instance = target.instance.resolve(session, service).await?;
-    let response = session
-        .call(session.cluster.remove_instance(service, instance))
+    let response = force
+        .call(session, async |cluster| {
+            cluster.remove_instance(service, instance).await
+        })
         .await;
     let response = with_service_hint(session, service, response, list_hint(service)).await?;
     let remaining = count(response.id as usize, "instance");
@@ -178,11 +196,14 @@ async fn set_desired(
     intent: v1::Wish,
     done: &'static str,
     text: &str,
+    force: &Force,
 ) -> Result {
     let service = &target.service;
     let instance = target.instance.resolve(session, service).await?;
-    let response = session
-        .call(session.cluster.set_instance_state(service, instance, intent))
+    let response = force
+        .call(session, async |cluster| {
+            cluster.set_instance_state(service, instance, intent).await
+        })
         .await;
     let response = with_service_hint(session, service, response, list_hint(service)).await?;
     let done = Done {

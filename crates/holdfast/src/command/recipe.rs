@@ -1,6 +1,7 @@
 //! `holdfast recipe`: lists, shows, exports and tests recipes. None of these needs a cluster.
 
 mod cluster;
+mod combination;
 mod scenario;
 mod service_file;
 mod steps;

@@ -17,9 +17,10 @@ pub mod warnings;
 mod watch;
 
 use super::Session;
+use crate::command::force::Force;
 use crate::failure::Result;
 use crate::output::print;
-use change::{Action, Force, Wait};
+use change::{Action, Wait};
 use clap::Subcommand;
 use holdfast_client::ServiceName;
 
@@ -202,6 +203,9 @@ Examples:
         /// Version to return to; see `holdfast service history` [default: the last good version]
         #[arg(long, value_name = "VERSION")]
         to: Option<u64>,
+        /// Show the steps, or the risks to data, without rolling back
+        #[arg(long, conflicts_with = "wait")]
+        dry_run: bool,
         #[command(flatten)]
         force: Force,
     },
@@ -246,9 +250,9 @@ pub struct Target {
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
     let command = args.command.unwrap_or(Service::List { namespace: None });
-    let session = match &command {
-        Service::Rollback { force, .. } | Service::Restart { force, .. } => force.apply(session),
-        _ => session,
+    let force = match &command {
+        Service::Rollback { force, .. } | Service::Restart { force, .. } => force.clone(),
+        _ => Force::default(),
     };
     let (target, action) = match command {
         Service::Apply(args) => return apply::run(session, args).await,
@@ -274,6 +278,14 @@ pub async fn run(session: Session, args: Args) -> Result {
         Service::Scale(args) => return scale::run(session, args).await,
         Service::Pause(target) => (target, Action::Pause),
         Service::Resume(target) => (target, Action::Resume),
+        Service::Rollback {
+            target,
+            to,
+            dry_run: true,
+            ..
+        } => {
+            return change::preview_rollback(&session, &target.service, to, &force).await;
+        }
         Service::Rollback { target, to, .. } => (target, Action::Rollback(to)),
         Service::Restart { target, .. } => (target, Action::Restart),
         Service::Delete {
@@ -282,5 +294,5 @@ pub async fn run(session: Session, args: Args) -> Result {
             take_over,
         } => (target, Action::Delete { yes, take_over }),
     };
-    change::run(&session, &target.service, action, target.wait).await
+    change::run(&session, &target.service, action, target.wait, &force).await
 }

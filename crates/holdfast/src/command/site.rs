@@ -3,8 +3,8 @@
 pub mod view;
 
 use super::Session;
+use super::force::Force;
 use super::host::pairs;
-use super::service::change::Force;
 use super::service::display::{missing, or_dash};
 use super::service::table::number_or;
 use crate::args::label;
@@ -147,7 +147,7 @@ pub async fn run(session: Session, args: Args) -> Result {
             let site = find(&session, &name).await?;
             output.show(&site, |output| describe(output, &site))
         }
-        Command::Drain { target, wait, force } => drain(&force.apply(session), &target.name, wait).await,
+        Command::Drain { target, wait, force } => drain(&session, &target.name, wait, &force).await,
         Command::Undrain(Target { name }) => {
             let site = session.call(cluster.set_site_draining(&name, false)).await;
             let site = site.map_err(|error| missing(error, LIST_HINT))?;
@@ -174,8 +174,12 @@ async fn find(session: &Session, name: &str) -> Result<v1::SiteInfo> {
     site.ok_or_else(|| Failure::failed(format!("site {name} not found")).with_hint(LIST_HINT))
 }
 
-async fn drain(session: &Session, name: &str, wait: bool) -> Result {
-    let site = session.call(session.cluster.set_site_draining(name, true)).await;
+async fn drain(session: &Session, name: &str, wait: bool, force: &Force) -> Result {
+    let site = force
+        .call(session, async |cluster| {
+            cluster.set_site_draining(name, true).await
+        })
+        .await;
     let mut site = site.map_err(|error| missing(error, LIST_HINT))?;
     if wait {
         let hint = format!("the drain continues; cancel it with: holdfast site undrain {name}");

@@ -1,6 +1,7 @@
 //! `holdfast volume`: list, attach, delete.
 
 use super::confirm::confirm;
+use super::force::Force;
 use super::service::display::missing;
 use super::service::names::InstanceRef;
 use super::service::show::with_service_hint;
@@ -50,9 +51,8 @@ The volume of the replaced instance is retained.")]
         /// ID or name of the instance to replace [default: the one with the volume's ordinal]
         #[arg(long)]
         instance: Option<InstanceRef>,
-        /// Proceed even if the instance becomes a replica, whose primary overwrites the volume
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        force: Force,
     },
     /// Permanently erase a retained volume
     #[command(after_help = "\
@@ -102,19 +102,21 @@ pub async fn run(session: Session, args: Args) -> Result {
             target,
             instance,
             force,
-        } => attach(&session.forced(force), &target, instance).await,
+        } => attach(&session, &target, instance, &force).await,
         Command::Delete { target, yes } => delete(&session, &target, yes).await,
     }
 }
 
-async fn attach(session: &Session, target: &Target, instance: Option<InstanceRef>) -> Result {
+async fn attach(session: &Session, target: &Target, instance: Option<InstanceRef>, force: &Force) -> Result {
     let Target { service, volume } = target;
     let replaced = match instance {
         Some(instance) => Some(instance.resolve(session, service).await?),
         None => None,
     };
-    let response = session
-        .call(session.cluster.attach_volume(service, volume, replaced))
+    let response = force
+        .call(session, async |cluster| {
+            cluster.attach_volume(service, volume, replaced).await
+        })
         .await;
     let response = with_service_hint(session, service, response, list_hint(service)).await?;
     let done = Done {

@@ -1,12 +1,14 @@
 //! Builds the hosts' assignments from a service's committed records, and sends them.
 
+mod member;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::KeySpace;
 use planner::components::groups_of;
-use planner::services::{Assignment, GroupAssignment, assignment, erased_directories};
+use planner::services::{Assignment, assignment, erased_directories};
 use proto::v1;
-use service_machine::group::{BACKUP_OPERATION, RolePhase, Tail, Task};
+use service_machine::group::RolePhase;
 use service_machine::policy::KUBERNETES_DRIVER;
 use service_machine::secret::SecretRef;
 use service_machine::spec::Launch;
@@ -14,7 +16,7 @@ use service_machine::workload::{Election, hook};
 use service_machine::{Group, GroupId, Instance, InstanceState, ServiceRecords, Spec};
 use types::workload_tls::{CA_SECRET, IDENTITY_SECRET};
 
-use super::hosts::{Hosts, wire_action};
+use super::hosts::Hosts;
 use super::residents::Residents;
 use super::wire::transcode;
 use crate::service_name;
@@ -279,7 +281,7 @@ fn order(
         },
         group: assignment
             .group
-            .map(|group| group_assignment(space_name, records, assignment, group)),
+            .map(|group| member::group_assignment(space_name, records, assignment, group)),
         prefetch: records
             .part(instance.prefetch_version, &instance.component)
             .map(|next| v1::Prefetch {
@@ -352,117 +354,6 @@ fn first_port(spec: &Spec) -> String {
         .first()
         .map(|port| port.name.clone())
         .unwrap_or_default()
-}
-
-fn group_assignment(
-    space_name: &str,
-    records: &ServiceRecords,
-    assignment: &Assignment<'_>,
-    role: GroupAssignment<'_>,
-) -> v1::GroupAssignment {
-    let spec = assignment.spec;
-    let group = role.group;
-    let own = assignment.version.spec.component(&group.id.component);
-    let desired = records
-        .spec()
-        .and_then(|spec| spec.component(&group.id.component));
-    let discover: BTreeSet<&String> = own
-        .iter()
-        .flat_map(|own| own.after.iter().chain(&own.discover))
-        .collect();
-    v1::GroupAssignment {
-        component: group.id.component.clone(),
-        shard: group.id.shard,
-        shards: desired.or(own).map_or(0, |component| component.shards),
-        discover: discover.into_iter().cloned().collect(),
-        roles: spec.roles.as_ref().map(transcode),
-        hooks: spec
-            .hooks
-            .iter()
-            .map(|(name, hook)| (name.clone(), transcode(hook)))
-            .collect(),
-        files: spec
-            .files
-            .iter()
-            .map(|(name, file)| (name.clone(), transcode(file)))
-            .collect(),
-        version: assignment.version.number,
-        check_primary: group.replication.checks_primary,
-        archives: spec.archive.is_some(),
-        archive_generation: records.archive_generation(),
-        data_version: group.data_version,
-        target_data_version: spec.data_version,
-        tail_is_unacknowledged: group
-            .replication
-            .member(assignment.instance.id)
-            .is_some_and(|member| member.tail() == Tail::Unacknowledged),
-        after: assignment
-            .version
-            .spec
-            .predecessors(&group.id.component)
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
-        action: wire_action(role.action).into(),
-        term: group.replication.term,
-        round: group.replication.round,
-        candidate: group.replication.candidate,
-        task: role
-            .task
-            .map(|task| hook_task(space_name, records, group, assignment.instance.ordinal, task)),
-    }
-}
-
-fn hook_task(
-    space_name: &str,
-    records: &ServiceRecords,
-    group: &Group,
-    ordinal: u32,
-    task: &Task,
-) -> v1::HookTask {
-    let source = (task.hook == hook::LOAD)
-        .then(|| records.backup_to_load(&group.id.component))
-        .flatten();
-    let backup = match task.hook.as_str() {
-        hook::LOAD => source.map(|(backup, _)| backup.to_owned()),
-        _ => {
-            let mut operations = records.operations.iter();
-            let backup = operations
-                .find(|operation| operation.id == task.backup && operation.kind == BACKUP_OPERATION);
-            backup.map(|backup| format!("{space_name}/{}", backup.target))
-        }
-    };
-    v1::HookTask {
-        id: task.id,
-        hook: task.hook.clone(),
-        member: task.member,
-        backup: backup.unwrap_or_default(),
-        initial_shards: group.initial_shards,
-        candidate: records
-            .part(task.version, &group.id.component)
-            .map(|spec| candidate(spec, ordinal)),
-        restore_to_wall_ms: source.map_or(0, |(_, to_wall_ms)| to_wall_ms),
-    }
-}
-
-fn candidate(spec: &Spec, ordinal: u32) -> v1::CandidateVersion {
-    let launch = spec.launch_for(ordinal);
-    let files = spec.files.iter();
-    // It is set even if empty, because the hook also has the variables of the running version.
-    let mut environment = launch.environment.clone();
-    environment.insert(TLS_VARIABLE.to_owned(), launch.tls.clone());
-    v1::CandidateVersion {
-        hook: spec.hooks.get(hook::VALIDATE).map(transcode),
-        files: files
-            .map(|(name, file)| (name.clone(), transcode(file)))
-            .collect(),
-        environment,
-        secret_variables: launch
-            .secrets
-            .iter()
-            .map(|secret| secret.variable.clone())
-            .collect(),
-    }
 }
 
 fn view(records: &ServiceRecords, group: &Group) -> v1::GroupView {

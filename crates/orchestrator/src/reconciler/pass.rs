@@ -440,7 +440,10 @@ impl ReconcilePass<'_> {
             principal: "root".to_owned(),
             slot: u32::from(self.space.slot.0),
             namespace: self.space.id.0,
-            body: Some(Body::from(change.into())),
+            body: Some(Body::from(ServiceCommand {
+                check: crate::service::safety_check(self.core),
+                ..change.into()
+            })),
             ..Command::default()
         };
         match self.replica.propose(command, PROPOSE_TIMEOUT).await?.reply.result {

@@ -6,8 +6,7 @@ use node::{KeySpace, ServerError, meta_command};
 use proto::v1;
 use service_machine::command::Apply;
 use service_machine::managed::{Requester, Verdict};
-use service_machine::volume::DesiredChange;
-use service_machine::{Change, ServiceCommand, ServiceRecords, Spec};
+use service_machine::{Change, ServiceCommand, Spec};
 use types::PartitionId;
 
 use super::secret::recorded_principal;
@@ -48,11 +47,12 @@ pub(super) async fn apply(
     );
     warnings.extend(service.decide_backups(&mut spec, &written, desired.as_ref())?);
     spec.protect_members(&written, desired.as_ref());
-    if service.force && !request.dry_run {
+    if service.force.addresses && !request.dry_run {
         service.release_addresses(&name, &spec).await?;
     }
     warnings.extend(routing::address_conflicts(&service.core.map(), &name, &spec));
     let api_spec: v1::Spec = transcode(&spec);
+    let order = desired.map_or(Vec::new(), |old| planner::change::order(&old, &spec, false));
     let apply = Apply {
         spec,
         version: request.version,
@@ -62,6 +62,7 @@ pub(super) async fn apply(
     };
     let mut response = predicted_response(current.as_ref(), api_spec);
     response.warnings = warnings;
+    response.order = order;
     if request.dry_run {
         // Reapplying the current specification always succeeds, whatever the preconditions.
         if response.before != response.spec {
@@ -177,7 +178,7 @@ fn predicted_response(current: Option<&(v1::Service, v1::Spec)>, spec: v1::Spec)
         },
         spec: Some(spec),
         before,
-        warnings: Vec::new(),
+        ..v1::ApplyServiceResponse::default()
     }
 }
 
@@ -207,36 +208,7 @@ async fn check_dry_run(
         // The CLI begins every apply with a dry run, so this is the only trace of a denied one.
         checked.inspect_err(|error| service.audit_denial(error))?;
     }
-    service.check_change(&records, &apply.spec, records.service.scaled, false)
-}
-
-impl Service {
-    /// Fails if a new desired state would abandon data, unless the request is forced.
-    pub(super) fn check_change(
-        &self,
-        records: &ServiceRecords,
-        new: &Spec,
-        scaled: Option<u32>,
-        restarts: bool,
-    ) -> Result<(), ServerError> {
-        let status = &records.service.status;
-        let abandonment = records.spec().filter(|_| !self.force).and_then(|old| {
-            DesiredChange {
-                old,
-                new,
-                scaled,
-                restarts,
-                is_updating: status.last_good != 0 && (status.rollout.is_some() || !records.is_proven()),
-            }
-            .abandonment(&records.instances)
-        });
-        abandonment.map_or(Ok(()), |text| {
-            Err(super::refused(
-                RefusalKind::Stale,
-                format!("{text}; pass --force to proceed"),
-            ))
-        })
-    }
+    service.check_spec(&records, &apply.spec)
 }
 
 /// Whether the change from `before` to `after` replaces the instances.

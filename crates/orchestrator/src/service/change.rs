@@ -9,6 +9,7 @@ use proto::v1;
 use proto::v1::changes_server::Changes;
 use service_machine::change::{ChangePlan, ControlPlan, PLANS, PlanControl, PlanKind, PlanState};
 use service_machine::guard::{Verdict, action};
+use service_machine::safety::Target;
 use service_machine::{Change, ReasonKind, ServiceRecords, instance_name};
 use tonic::{Request, Response};
 use types::limits::SERVICE_INSTANCES;
@@ -115,6 +116,7 @@ fn describe(space: &KeySpace, plan: &ChangePlan, dag: Dag) -> v1::ChangePlan {
         steps_done: dag.steps_done(),
         steps: dag.steps.into_iter().map(describe_step).collect(),
         limits: dag.limits,
+        order: dag.order,
         rollback: plan.is_rollback,
         change_kind: change_kind(plan).into(),
         change_state: change_state(plan).into(),
@@ -168,17 +170,29 @@ impl Service {
         let gate = self.gate(space, records);
         let initiator = self.initiator();
         let old = records.spec().ok_or_else(|| view::not_found(space))?;
-        let scaled = records.service.scaled;
+        let target = Target::new(&records.service, old);
         if let Some(spec) = request.spec {
             let mut new = apply::validated_spec(spec)?;
             let namespace = namespace_or_default(&request.namespace);
             self.pin_secrets(namespace, &mut new, Some(&transcode(old)))
                 .await?;
-            self.check_change(records, &new, scaled, false)?;
+            self.check_spec(records, &new)?;
             let verdict = gate.request_spec(old, &new, &initiator);
             Ok((Proposal::Apply(Box::new(new)), verdict))
+        } else if let Some(requested) = request.rollback {
+            let version = self.check_rollback(records, requested)?;
+            let verdict = if records
+                .stable_spec()
+                .is_some_and(|stable| stable.has_template_of(&version.spec))
+            {
+                gate.request_rollback(old, &version.spec, &initiator)
+            } else {
+                gate.request_spec(old, &version.spec, &initiator)
+            };
+            Ok((Proposal::Return(version.number), verdict))
         } else if request.restart {
-            self.check_change(records, old, scaled, true)?;
+            let restarts = target.restarts + 1;
+            self.check_target(records, Target { restarts, ..target })?;
             Ok((Proposal::Restart, gate.request(action::RESTART, &initiator)))
         } else if let Some(instances) = request.instances {
             if instances > SERVICE_INSTANCES || !old.components.is_empty() {
@@ -188,7 +202,8 @@ impl Service {
                 );
                 return Err(ServerError::Invalid { text });
             }
-            self.check_change(records, old, Some(instances), false)?;
+            let scaled = Some(instances);
+            self.check_target(records, Target { scaled, ..target })?;
             Ok((
                 Proposal::Scale(instances),
                 gate.request(action::SCALE, &initiator),
@@ -230,13 +245,14 @@ impl Changes for Service {
         let request = request.into_inner();
         let given = [
             request.spec.is_some(),
+            request.rollback.is_some(),
             request.restart,
             request.instances.is_some(),
             request.drain_host != 0,
             !request.drain_site.is_empty(),
         ];
         if given.into_iter().filter(|is_given| *is_given).count() != 1 {
-            let text = "set exactly one of `spec`, `restart`, `instances`, `drain_host` and `drain_site`";
+            let text = "set exactly one of `spec`, `rollback`, `restart`, `instances`, `drain_host` and `drain_site`";
             return Err(tonic::Status::invalid_argument(text));
         }
         let space = self.space(&request.namespace, &request.name).await?;
@@ -245,7 +261,7 @@ impl Changes for Service {
         let denial_remedy = view::remedy_for(&space, ReasonKind::Permit);
         let only_copy_remedy = view::remedy_for(&space, ReasonKind::OnlyCopy);
         let only_copy = match &proposal {
-            Proposal::Drain(hosts) if !service.force => {
+            Proposal::Drain(hosts) if !service.force.everything => {
                 volume::only_copies(&records, hosts).next().map(instance_name)
             }
             _ => None,

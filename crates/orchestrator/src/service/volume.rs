@@ -1,16 +1,22 @@
 //! The `Volumes` gRPC service, and the check that a host drain abandons no data.
 
+use std::collections::BTreeSet;
+
 use machine::outcome::RefusalKind;
 use node::rpc::RpcResult;
 use node::{KeySpace, ServerError};
 use proto::v1;
 use proto::v1::volumes_server::Volumes;
 use service_machine::command::{AttachVolume, SetInstanceIntent};
-use service_machine::{Change, GroupId, Instance, InstanceIntent, ServiceRecords, VolumeId, instance_name};
+use service_machine::safety::{SafetyCheck, last_copy};
+use service_machine::{
+    Change, Instance, InstanceIntent, ServiceCommand, ServiceRecords, VolumeId, instance_name,
+};
 use tonic::{Request, Response};
 
 use super::listing::{self, Completeness};
-use super::{Service, refused, view};
+use super::safety::Force;
+use super::{Service, refused, safety_check, view};
 use crate::service_name;
 
 /// The instances on these hosts that have the only copy of their data.
@@ -20,9 +26,9 @@ pub(super) fn only_copies<'a>(
 ) -> impl Iterator<Item = &'a Instance> {
     records.instances.iter().filter(|instance| {
         let spec = records.part(records.service.version, &instance.component);
-        hosts.contains(&instance.host)
-            && instance.holds_ordinal()
-            && spec.is_some_and(|spec| instance.has_only_copy(spec, &records.instances))
+        // A drain waits for a primary by itself, so the group's record does not matter.
+        let is_last_copy = |spec| last_copy(instance, spec, None, &records.instances).is_some();
+        hosts.contains(&instance.host) && instance.holds_ordinal() && spec.is_some_and(is_last_copy)
     })
 }
 
@@ -53,9 +59,11 @@ impl Volumes for Service {
         if let (0, [only]) = (instance, &holders.take(2).collect::<Vec<_>>()[..]) {
             instance = only.id;
         }
-        service.check_overwrite(&records, volume, instance)?;
-        let change = Change::AttachVolume(AttachVolume { volume, instance });
-        self.change(&request.namespace, &request.name, change).await
+        let command = ServiceCommand {
+            check: service.attachment_check(&records)?,
+            ..Change::AttachVolume(AttachVolume { volume, instance }).into()
+        };
+        service.change(&request.namespace, &request.name, command).await
     }
 
     async fn delete(&self, request: Request<v1::VolumeRequest>) -> RpcResult<v1::ServiceResponse> {
@@ -89,36 +97,25 @@ impl Service {
         Ok(listing.items)
     }
 
-    /// Rejects an attachment after which a primary would overwrite the volume, unless it is forced.
-    fn check_overwrite(
-        &self,
-        records: &ServiceRecords,
-        id: VolumeId,
-        instance: u64,
-    ) -> Result<(), ServerError> {
-        let mut volumes = records.volumes.iter();
-        let Some(volume) = volumes.find(|volume| volume.id == id && !volume.released && !self.force) else {
-            return Ok(());
+    /// The check with which the state machine finds out whether a primary would overwrite an attached volume.
+    fn attachment_check(&self, records: &ServiceRecords) -> Result<Option<SafetyCheck>, ServerError> {
+        let Some(check) = safety_check(&self.core) else {
+            if records.groups.is_empty() || self.force.everything {
+                return Ok(None);
+            }
+            let text = "a primary may overwrite the volume, which cannot be checked until all controllers are upgraded; \
+                        pass --force to proceed";
+            return Err(refused(RefusalKind::Stale, text.to_owned()));
         };
-        let own = GroupId {
-            component: volume.component.clone(),
-            shard: volume.shard,
-        };
-        let group = records.instance(instance).map_or(own, Instance::group_id);
-        // A primary that has failed counts too, because it may return until its host is removed.
-        let has_primary = records
-            .groups
-            .get(&group)
-            .and_then(|group| records.instance(group.replication.primary))
-            .is_some_and(|primary| self.core.map().host(primary.host).is_some());
-        if !has_primary {
-            return Ok(());
-        }
-        let text = format!(
-            "an instance with volume {id} would join {group} as a replica, and the primary's data would overwrite \
-             the volume; copy what you need from its directory, then pass --force"
-        );
-        Err(refused(RefusalKind::Stale, text))
+        let map = self.core.map();
+        let hosts = records.instances.iter().map(|instance| instance.host);
+        let removed: BTreeSet<u64> = hosts
+            .filter(|host| *host != 0 && map.host(*host).is_none())
+            .collect();
+        Ok(Some(SafetyCheck {
+            removed_hosts: removed.into_iter().collect(),
+            ..check
+        }))
     }
 
     fn volumes(&self, space: &KeySpace, records: &ServiceRecords) -> Vec<v1::Volume> {
@@ -170,7 +167,7 @@ impl Service {
     }
 
     /// Returns the instances on these hosts that have the only copy of their data. Fails if there are any, unless the
-    /// request is forced.
+    /// request accepts that.
     pub(crate) async fn abandoned_by_drain(
         &self,
         hosts: &[u64],
@@ -183,37 +180,33 @@ impl Service {
         let found = self
             .collect(view::service_spaces(&self.core, "").await?, select)
             .await?;
-        match found.first().filter(|_| !self.force) {
-            Some((space, instance)) => {
-                let text = format!(
-                    "{} of service {} has the only copy of its data on {}; pass --force to replace it with \
-                     an empty instance and leave the data behind as a retained volume (instances affected: {})",
-                    instance_name(instance),
-                    space.name,
-                    if hosts.len() == 1 {
-                        "this host"
-                    } else {
-                        "these hosts"
-                    },
-                    found.len()
-                );
-                Err(refused(RefusalKind::Stale, text))
-            }
-            None => Ok(found),
-        }
+        let describe = |(space, instance): &(KeySpace, Instance)| {
+            let name = instance_name(instance);
+            format!(
+                "{name} of service {} has the only copy of its data, and would be replaced by an empty instance",
+                space.name
+            )
+        };
+        let hazards: Vec<String> = found.iter().map(describe).collect();
+        self.force.require(|check| check.refusal(&hazards, true))?;
+        Ok(found)
     }
 
-    /// Marks instances for replacement.
+    /// Marks the instances that [`Service::abandoned_by_drain`] has returned for replacement.
     pub(crate) async fn replace_instances(
         &self,
         instances: Vec<(KeySpace, Instance)>,
     ) -> Result<(), ServerError> {
+        let accepted = Service {
+            force: Force::EVERYTHING,
+            ..self.clone()
+        };
         for (space, instance) in instances {
             let change = Change::Instance(SetInstanceIntent {
                 instance: instance.id,
                 intent: InstanceIntent::Gone.into(),
             });
-            self.write_in(&space, change, None).await?;
+            accepted.write_in(&space, change, None).await?;
         }
         Ok(())
     }

@@ -10,11 +10,12 @@ use machine::outcome::RefusalKind;
 use node::rpc::{RpcResult, into_rpc_result};
 use node::{KeySpace, MetaWriter, Proposed, ServerError, command, request};
 use proto::v1;
+use service_machine::safety::SafetyCheck;
 use service_machine::{Change, Desired, ServiceCommand};
 use tonic::Status;
 use types::limits::SERVICE_TEXT_BYTES;
 
-use super::{Service, allocated, refused};
+use super::{Service, allocated, refused, safety_check};
 use crate::reconciler::wire::transcode;
 
 /// What the first attempt of a request found.
@@ -102,8 +103,14 @@ impl Service {
         session: Option<v1::Session>,
     ) -> Result<Proposed, ServerError> {
         let v1::Session { client_id, seq } = session.unwrap_or_default();
+        let check = safety_check(&self.core).map(|_| SafetyCheck {
+            accepted: self.force.token,
+            ..request.check.clone().unwrap_or_default()
+        });
         let body = Body::from(ServiceCommand {
-            force: self.force,
+            // Without a check, a token can only come from a dry run, which has compared it.
+            force: self.force.everything || (check.is_none() && self.force.token != 0),
+            check,
             initiator: Some(self.initiator()),
             managed_by: self.managed_by.clone(),
             take_over: self.take_over,
@@ -123,7 +130,7 @@ impl Service {
         &self,
         namespace: &str,
         name: &str,
-        change: Change,
+        change: impl Into<ServiceCommand>,
     ) -> RpcResult<v1::ServiceResponse> {
         self.change_in(namespace, name, change, None).await
     }
@@ -133,13 +140,15 @@ impl Service {
         &self,
         namespace: &str,
         name: &str,
-        change: Change,
+        change: impl Into<ServiceCommand>,
         session: Option<v1::Session>,
     ) -> RpcResult<v1::ServiceResponse> {
+        let command: ServiceCommand = change.into();
         let session = request_session(session)?;
-        let deletes = matches!(&change, Change::SetDesired(set) if set.desired() == Desired::Deleted);
+        let deletes =
+            matches!(&command.change, Some(Change::SetDesired(set)) if set.desired() == Desired::Deleted);
         let written = match self.original_space(namespace, name, session).await? {
-            Some(space) => self.write_in(&space, change, session).await,
+            Some(space) => self.propose(&space, command, session).await,
             None => Err(deleted_since(name)),
         };
         into_rpc_result(match written {

@@ -5,20 +5,16 @@
 
 mod limits;
 mod restarts;
+mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::change::{ChangePlan, DesiredState, PlanKind};
-use service_machine::group::Stage;
 use service_machine::guard::Initiator;
-use service_machine::workload::hook;
-use service_machine::{
-    Group, GroupId, Instance, InstanceIntent, ServiceRecords, Spec, Version, instance_name,
-};
+use service_machine::{GroupId, Instance, InstanceIntent, ServiceRecords, Spec, Version, instance_name};
 
 use super::waves::{self, WaveIndex, Waves};
-use super::{instances_of, is_leaving, is_up, needs_move, parts};
-use crate::components::groups_of;
+use super::{instances_of, needs_move};
 use crate::services::HostView;
 
 /// The steps of a plan.
@@ -28,6 +24,8 @@ pub struct Dag {
     pub steps: Vec<PlanStep>,
     /// The limits on concurrent steps, in words.
     pub limits: Vec<String>,
+    /// See [`super::order`].
+    pub order: Vec<String>,
 }
 
 /// A node of the graph. See `holdfast.v1.ChangeStep`.
@@ -98,6 +96,8 @@ pub enum StepState {
 pub enum Proposal {
     /// A new version, with its defaults applied.
     Apply(Box<Spec>),
+    /// A return to the stored version with this number.
+    Return(u64),
     /// A restart of all instances.
     Restart,
     /// Another number of instances.
@@ -162,6 +162,13 @@ pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
             }
             kind.unwrap_or(PlanKind::Update)
         }
+        Proposal::Return(version) => {
+            next.service.version = version;
+            details.is_rollback = version == all.service.status.last_good;
+            let specs = all.spec().zip(next.spec());
+            let kind = specs.and_then(|(old, new)| PlanKind::between(old, new, true));
+            kind.unwrap_or(PlanKind::Update)
+        }
         Proposal::Restart => {
             next.service.restarts += 1;
             PlanKind::Restart
@@ -184,6 +191,7 @@ pub fn preview(all: &ServiceRecords, proposal: Proposal) -> (ChangePlan, Dag) {
         initiator: Initiator::anonymous(),
         progress: details.progress,
         moves: details.moves,
+        is_rollback: details.is_rollback,
         ..ChangePlan::new(
             kind,
             DesiredState::of(&all.service),
@@ -207,17 +215,23 @@ pub fn dag_with_hosts(all: &ServiceRecords, plan: &ChangePlan, host_name: &dyn F
     let mut dag = Dag {
         steps: Vec::new(),
         limits: limits::describe(all, spec, plan.kind()),
+        order: Vec::new(),
     };
     match plan.kind() {
         PlanKind::Drain | PlanKind::Rebalance => dag.add_moves(all, plan, host_name),
         kind => {
+            if let Some(old) = all.version(plan.from.version) {
+                dag.order = super::order(&old.spec, spec, plan.from.restarts != plan.to.restarts);
+            }
+            // A group with roles reaches its size before it restarts a member.
+            let sizes = dag.add_sizes(all, spec, plan, |part| part.roles.is_some());
             if kind.is_rollout() {
                 // The hosts matter only to the gates.
                 let hosts = HostView::default();
                 let components = waves::derive(all, plan, &hosts, &mut WaveIndex::new(), &BTreeSet::new());
-                dag.add_components(spec, &components);
+                dag.add_components(all, spec, &components, &sizes);
             }
-            dag.add_sizes(all, spec, plan);
+            dag.add_sizes(all, spec, plan, |part| part.roles.is_none());
             dag.add_shards(all, spec, plan);
         }
     }
@@ -286,108 +300,6 @@ impl Dag {
         step.id = self.steps.len() as u32 + 1;
         self.steps.push(step);
         self.steps.len() as u32
-    }
-
-    /// Adds the steps that change the number of instances in existing groups.
-    fn add_sizes(&mut self, all: &ServiceRecords, spec: &Spec, plan: &ChangePlan) {
-        let size = |part: &Spec, scaled: Option<u32>| {
-            let scaling = &part.scaling;
-            let current = all.service.status.instances;
-            let bounded = current.min(scaling.max).max(scaling.min);
-            scaled.unwrap_or(if part.schedule.is_empty() {
-                bounded
-            } else {
-                current
-            }) as usize
-        };
-        for (name, shards, part) in parts(spec) {
-            let old = all
-                .part(plan.from.version, name)
-                .map_or(0, |old| size(old, plan.from.scaled));
-            let new = size(part, plan.to.scaled);
-            let groups = groups_of(all, name).filter(|group| group.id.shard < shards);
-            for group in groups.map(Some).chain(name.is_empty().then_some(None)) {
-                if old != new && (old != 0 || name.is_empty()) {
-                    self.add_size(all, group, old, new);
-                }
-            }
-        }
-    }
-
-    fn add_size(&mut self, all: &ServiceRecords, group: Option<&Group>, old: usize, new: usize) {
-        let (name, shard) = group.map_or(("", 0), |group| (group.id.component.as_str(), group.id.shard));
-        let holders = instances_of(all, group).filter(|instance| instance.holds_ordinal());
-        let existing = holders.clone().count();
-        let up = holders.filter(|instance| is_up(instance)).count();
-        let leaving = instances_of(all, group)
-            .filter(|instance| is_leaving(instance))
-            .count();
-        for size in old..new {
-            self.push(
-                PlanStep::of_shard(
-                    StepAction::Add,
-                    name,
-                    shard,
-                    StepState::new(existing > size, up > size),
-                ),
-                &[],
-            );
-        }
-        // Which instances go is decided when they do, from their states at that time.
-        for size in (new..old).rev() {
-            let state = StepState::new(existing <= size, existing + leaving <= size);
-            self.push(PlanStep::of_shard(StepAction::Remove, name, shard, state), &[]);
-        }
-    }
-
-    /// Adds the steps that add and remove shards. Those with a hook run one at a time in each component.
-    fn add_shards(&mut self, all: &ServiceRecords, spec: &Spec, plan: &ChangePlan) {
-        let from = all.version(plan.from.version).map(|version| &version.spec);
-        let both = spec
-            .components
-            .iter()
-            .chain(from.into_iter().flat_map(|from| &from.components));
-        let mut names: Vec<&str> = both.map(|component| component.name.as_str()).collect();
-        names.sort_unstable();
-        names.dedup();
-        for name in names {
-            let shards = |spec: Option<&Spec>| {
-                spec.and_then(|spec| spec.component(name))
-                    .map_or(0, |part| part.shards)
-            };
-            let (old, new, mut previous) = (shards(from), shards(Some(spec)), Vec::new());
-            for shard in (old..new).chain((new..old).rev()) {
-                let group = all.groups.get(&GroupId {
-                    component: name.to_owned(),
-                    shard,
-                });
-                let stage = group.map(Group::stage);
-                let (action, hook, is_done) = if shard < new {
-                    (
-                        StepAction::AddShard,
-                        hook::SHARD_ADD,
-                        stage == Some(Stage::Active),
-                    )
-                } else {
-                    (
-                        StepAction::RemoveShard,
-                        hook::SHARD_REMOVE,
-                        stage.is_none_or(|stage| stage == Stage::Removed),
-                    )
-                };
-                let has_hook = spec.part(name).is_some_and(|part| part.hooks.contains_key(hook));
-                let has_started = group.is_some_and(|group| {
-                    if has_hook {
-                        group.task.as_ref().is_some_and(|task| task.hook == hook)
-                    } else {
-                        shard < new
-                    }
-                });
-                let step = PlanStep::of_shard(action, name, shard, StepState::new(has_started, is_done));
-                let id = self.push(step, &previous);
-                previous = Vec::from_iter(has_hook.then_some(id));
-            }
-        }
     }
 
     /// Adds the moves of a drain or a rebalance. A primary moves after its replicas.

@@ -241,23 +241,11 @@ impl<'a> Coordinator<'a> {
         let service = &self.all.service;
         let retires = !is_wanted(self.spec, group);
         let is_stopping = matches!(group.status.phase(), Phase::Stopping | Phase::Stopped);
-        // A pause would delete a primary that is being replaced, and no member could then resume. It hands over first.
-        let is_primary_leaving = self.rules.desired == Desired::Paused
-            && !is_stopping
-            && matches!(
-                group.replication.phase(),
-                RolePhase::Serving | RolePhase::Demoting | RolePhase::Promoting
-            )
-            && self
-                .all
-                .instance(group.replication.primary)
-                .is_some_and(|primary| !primary.holds_ordinal());
         let desired = match self.rules.desired {
             _ if group.stage() == Stage::Removed || group.status.phase() == Phase::Terminating => {
                 Desired::Deleted
             }
             Desired::Running => Desired::Running,
-            Desired::Paused if is_primary_leaving => Desired::Running,
             desired if self.rules.may_stop => desired,
             _ if is_stopping || !group.started => Desired::Paused,
             _ => Desired::Running,
@@ -267,17 +255,18 @@ impl<'a> Coordinator<'a> {
         } else {
             (group.version, group.restarts)
         };
-        let mut holds = changes.holds(
+        let holds = changes.holds(
             Some(group),
             version != service.version || restarts != service.restarts,
         );
-        holds.demotes_primary |= is_primary_leaving;
         Directive {
             version,
             restarts,
             desired,
             waits_for: self.rules.waits_for.clone().filter(|_| !group.started),
-            retires: retires && (!changes.keeps_size || group.stage() >= Stage::Removing),
+            // A paused plan must not let a shard get its first data, because no check has seen its removal abandon any.
+            retires: retires
+                && !(changes.keeps_size && matches!(group.stage(), Stage::Adding | Stage::Active)),
             abandons: self.part.is_none(),
             erases: self.rules.desired == Desired::Deleted,
             may_finish_removal: self.rules.may_finish_removal,
@@ -292,19 +281,23 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    /// Whether `part` would make a primary wait for acknowledgements that no replica can give yet. The group is resized
-    /// first.
-    fn awaits_first_replica(&self, group: &Group, part: &Spec) -> bool {
+    /// Whether `part` would make a primary wait for acknowledgements that its replicas cannot give yet. The group grows first.
+    fn awaits_replicas(&self, group: &Group, part: &Spec) -> bool {
         let acks = |part: &Spec| {
             let roles = part.roles.as_ref()?;
-            (roles.election() == Election::Holdfast).then_some(roles.acks)
+            (roles.election() == Election::Holdfast).then_some(roles.acks as usize)
         };
-        let current = self.all.part(group.version, &group.id.component);
-        current.and_then(acks) == Some(0)
-            && acks(part).is_some_and(|acks| acks > 0)
+        let current = self.all.part(group.version, &group.id.component).and_then(acks);
+        let in_sync = group
+            .replication
+            .replicas()
+            .filter(|replica| replica.in_sync)
+            .count();
+        current
+            .zip(acks(part))
+            .is_some_and(|(old, new)| new > old.max(in_sync))
             && group.started
             && group.replication.phase() == RolePhase::Serving
-            && !group.replication.replicas().any(|replica| replica.in_sync)
     }
 
     fn may_update(&self, group: &Group, retires: bool, changes: &Changes) -> bool {
@@ -316,7 +309,7 @@ impl<'a> Coordinator<'a> {
         else {
             return false;
         };
-        if self.awaits_first_replica(group, part) {
+        if self.awaits_replicas(group, part) {
             return false;
         }
         let changes_launch = || {

@@ -7,6 +7,8 @@ mod change;
 mod double_faults;
 mod failover;
 mod guard;
+mod hazards;
+mod inspect;
 mod lifecycle;
 mod outages;
 mod planned_restart;
@@ -15,14 +17,14 @@ mod reasons;
 mod remnants;
 mod stale_disks;
 mod upgrade;
-mod world;
+pub(crate) mod world;
 
 use service_machine::spec::Port;
 use service_machine::workload::{BY_HOST, Component, Hook, Roles, VolumePolicy, hook};
 use service_machine::{GroupId, Spec};
 
 /// The name of the component that [`database`] returns.
-const DB: &str = "db";
+pub(crate) const DB: &str = "db";
 
 /// Returns a stateless component with the given hooks.
 fn component(name: &str, instances: u32, hooks: &[&str]) -> Component {
@@ -60,7 +62,7 @@ fn component(name: &str, instances: u32, hooks: &[&str]) -> Component {
 }
 
 /// Returns a component with roles and the given further hooks, whose instances share no host.
-fn database(instances: u32, acks: u32, hooks: &[&str]) -> Component {
+pub(crate) fn database(instances: u32, acks: u32, hooks: &[&str]) -> Component {
     let hooks = [
         &[hook::BOOTSTRAP, hook::FENCE, hook::PROMOTE, hook::FOLLOW],
         hooks,
@@ -78,7 +80,7 @@ fn database(instances: u32, acks: u32, hooks: &[&str]) -> Component {
 }
 
 /// Identifies a shard of [`DB`].
-fn shard(shard: u32) -> GroupId {
+pub(crate) fn shard(shard: u32) -> GroupId {
     GroupId {
         component: DB.to_owned(),
         shard,

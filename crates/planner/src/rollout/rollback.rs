@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use service_machine::group::Task;
+use service_machine::safety::{self, State, Target};
 use service_machine::spec::Mode;
 use service_machine::{Instance, OperationState, Rollout, ServiceRecords, Spec, Status};
 
@@ -167,6 +168,14 @@ fn check(
         is_cancelled || is_untouched,
     ) {
         return Err(HoldCause::Data);
+    }
+    let target = Target {
+        is_return: true,
+        ..Target::new(&all.service, combined.as_ref().unwrap_or(stable))
+    };
+    let hazards = State::of(all).map_or(Vec::new(), |before| before.hazards_of(target));
+    if !hazards.is_empty() {
+        return Err(HoldCause::Hazard(safety::describe(&hazards)));
     }
     // A member that only declares a newer schema can still write it before it is stopped.
     let readable = |kind: &String| all.service.status.schemas.get(kind).copied().unwrap_or(1);

@@ -6,6 +6,7 @@
 mod faults;
 
 use machine::outcome::{Empty, Refusal};
+use machine::replay::LARGE_VALUES_FORMAT;
 use service_machine::change::PlanControl;
 use service_machine::command::{
     Apply, Cancel, CancelJob, OverrideId, RequestOverride, Restart, Rollback, Scale, SetDesired,
@@ -49,7 +50,7 @@ struct Operator {
 /// Returns the first violation, and the commands up to it.
 pub fn run(scenario: &Scenario) -> (Checked, String) {
     let mut operator = Operator {
-        world: World::new(),
+        world: World::with_sites(),
         oracle: Oracle::new(scenario.file.clone()),
         file: scenario.file.clone(),
         first_release: scenario.file.release,
@@ -67,9 +68,10 @@ pub fn run(scenario: &Scenario) -> (Checked, String) {
 
 impl Operator {
     fn perform_all(&mut self, actions: &[Action]) -> Checked {
-        self.world.omits_plans = actions
+        let omits_plans = actions
             .iter()
             .any(|action| matches!(action, Action::ApplyAndUpgrade(_)));
+        self.world.format = omits_plans.then_some(LARGE_VALUES_FORMAT);
         assert!(self.apply(self.file.clone()), "the first file is valid");
         self.perform(&Action::ChangeLeader)?;
         if self.file.shape == Shape::Autoscaled {
@@ -92,7 +94,7 @@ impl Operator {
         self.world
             .hosts
             .values_mut()
-            .for_each(|host| host.is_draining = false);
+            .for_each(|host| host.observed.draining = false);
 
         if self.world.records.service.desired() == Desired::Paused {
             self.perform(&Action::ResumeService)?;
@@ -146,7 +148,8 @@ impl Operator {
             let Some(database) = self
                 .world
                 .programs
-                .databases
+                .ledger
+                .shards
                 .get_mut(&group.id)
                 .filter(|_| is_blocked && !has_last)
             else {
@@ -205,7 +208,7 @@ impl Operator {
             Action::Apply(edits) => self.edit(edits),
             Action::ApplyAndUpgrade(behavior) => {
                 self.edit(&[Edit::Release(behavior)]);
-                self.world.omits_plans = false;
+                self.world.format = None;
                 self.script.push("# upgrade from cluster version 13".to_owned());
             }
             Action::Policy(waves) => self.set_policy(waves),
@@ -245,10 +248,13 @@ impl Operator {
             initiator.subject = format!("user:{user}");
             line += &format!(" --cert {user}.crt --key {user}.key");
         }
-        let result = self.world.propose(ServiceCommand {
-            initiator: Some(initiator),
-            ..change.into()
-        });
+        let result = self
+            .world
+            .propose(ServiceCommand {
+                initiator: Some(initiator),
+                ..change.into()
+            })
+            .map_or(Ok(()), Err);
         match &result {
             Ok(()) => self.script.push(line),
             Err(refusal) if refusal.text.starts_with(DENIED) => {
@@ -417,7 +423,11 @@ impl Operator {
         for _ in 0..MAX_PASSES {
             let has_news = self.world.run_agents();
             self.oracle.check_hosts(&mut self.world)?;
-            let has_stepped = self.world.reconcile()?;
+            let result = self.world.reconcile();
+            Invariant::Convergence.require(result.is_ok(), || {
+                format!("the planner's step was refused: {result:?}")
+            })?;
+            let has_stepped = result == Ok(true);
             if has_stepped {
                 self.oracle.check_step(&self.world)?;
             }

@@ -32,8 +32,18 @@ pub struct GroupAssignment<'a> {
     pub group: &'a Group,
     /// The role to establish.
     pub action: RoleAction,
+    /// The `acks` on which the group's failovers rely. An instance that has yet to be updated has to follow it too.
+    pub acks: Option<u32>,
     /// The lifecycle hook to run.
     pub task: Option<&'a Task>,
+}
+
+impl Assignment<'_> {
+    /// The number of replicas that have to acknowledge the instance's writes.
+    pub fn acks(&self) -> u32 {
+        let own = self.spec.roles.as_ref().map(|roles| roles.acks);
+        self.group.and_then(|group| group.acks).or(own).unwrap_or(0)
+    }
 }
 
 /// Returns all of a service's assignments for `host`.
@@ -80,6 +90,9 @@ pub fn assignment<'a>(all: &'a ServiceRecords, instance: &'a Instance) -> Option
             } else {
                 RoleAction::Observe
             },
+            acks: all
+                .part(group.version, &group.id.component)
+                .and_then(|part| Some(part.roles.as_ref()?.acks)),
             task: group
                 .task
                 .as_ref()

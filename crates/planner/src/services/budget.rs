@@ -60,13 +60,9 @@ pub(super) fn outgoing(context: &Context<'_>, draft: &Draft<'_>, reachable: usiz
     outgoing
 }
 
-/// The extra instances that replace the `outgoing` ones, of which the guard has `denied` some their stop.
-pub(super) fn replacements(
-    context: &Context<'_>,
-    draft: &Draft<'_>,
-    outgoing: &Outgoing,
-    denied: usize,
-) -> usize {
+/// The extra instances that replace the `outgoing` ones. Those that are unneeded and still there have been denied their stop.
+pub(super) fn replacements(context: &Context<'_>, draft: &Draft<'_>, outgoing: &Outgoing) -> usize {
+    let denied = outgoing.unneeded.len();
     let needed = outgoing.needed.len();
     if outgoing.is_suspended {
         // The rollout may be updating a replacement, which must not be trimmed during that update.

@@ -1,14 +1,18 @@
 //! Canary updates: a rolling update that is held after its first instances until it is promoted.
 
-use service_machine::{Instance, InstanceState};
+use service_machine::{Instance, InstanceState, Rollout};
 
+use super::decision::{Decision, StatusField};
 use super::{Context, Draft};
 
 /// The highest weight of an endpoint.
 const MAX_WEIGHT: u64 = 100;
 
 /// Sets the weights that give the canary instances their share of the traffic.
-pub(super) fn share_canary_traffic(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn share_canary_traffic(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let Some(rollout) = &draft.status.rollout else {
+        return Vec::new();
+    };
     let (new, old) = ready_by_version(context, draft);
     let percent = context
         .spec
@@ -16,9 +20,6 @@ pub(super) fn share_canary_traffic(context: &Context<'_>, draft: &mut Draft<'_>)
         .canary
         .as_ref()
         .map_or(0, |canary| u64::from(canary.traffic_percent));
-    let Some(rollout) = &mut draft.status.rollout else {
-        return;
-    };
     let canary = percent * old.max(1);
     let stable = (100 - percent) * new.max(1);
     let is_shared = rollout.canary && percent != 0;
@@ -29,8 +30,11 @@ pub(super) fn share_canary_traffic(context: &Context<'_>, draft: &mut Draft<'_>)
             0
         }
     };
-    rollout.canary_weight = weight(canary);
-    rollout.stable_weight = weight(stable);
+    vec![Decision::Status(StatusField::Rollout(Some(Rollout {
+        canary_weight: weight(canary),
+        stable_weight: weight(stable),
+        ..*rollout
+    })))]
 }
 
 /// Counts the ready instances of the desired version, and the other ready instances.

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 
 use service_machine::spec::Launch;
-use service_machine::workload::Election;
-use service_machine::{Desired, Instance, Spec};
+use service_machine::workload::{Election, Roles};
+use service_machine::{Desired, Group, Instance, Spec, Status};
 
 use super::sites::SiteCounts;
 use super::{ObservedHost, ServiceInput, ServiceLimits};
-use crate::change::Holds;
+use crate::change::{Holds, instances_of};
 use crate::components::Directive;
 
 /// The desired state of a group's instances as a whole.
@@ -22,52 +22,117 @@ pub(super) enum Goal {
     Delete,
 }
 
-pub(super) struct Context<'a> {
+/// One group, or all instances of a service without components.
+#[derive(Clone)]
+pub(crate) struct Context<'a> {
+    /// The records are those of the whole service, and the reports those of the group.
     pub(super) input: ServiceInput<'a>,
     pub(super) limits: &'a ServiceLimits,
-    /// The desired version's specification.
+    /// The spec that the group is to run: that of its component, or of the service without components.
     pub(super) spec: &'a Spec,
-    /// The desired specification of the whole service. It differs from `spec` only in a component.
+    /// The desired spec of the whole service.
     pub(super) root: &'a Spec,
     pub(super) goal: Goal,
-    /// What the service's change plans forbid.
+    /// What the rest of the service allows the group to do.
+    pub(super) directive: &'a Directive,
+    /// Those of the directive.
     pub(super) holds: &'a Holds,
+    /// The group's stored record, or its first. `None` in a service without components.
+    pub(super) record: Option<&'a Group>,
+    /// The group's stored instances.
+    pub(super) stored: Vec<&'a Instance>,
     /// In a component, the whole service's instances by site, with those of this group as they are stored.
     pub(super) service_sites: Option<&'a SiteCounts>,
-    /// What the rest of the service allows the group to do. `None` for a service without components.
-    pub(super) directive: Option<&'a Directive>,
+    /// Whether the pass makes no voluntary change, because one of those had a hazard.
+    pub(super) holds_still: bool,
 }
 
 impl<'a> Context<'a> {
     /// The context of a service without components that should have this many `instances`.
-    pub(super) fn new(
+    pub(super) fn of_service(
         input: ServiceInput<'a>,
         limits: &'a ServiceLimits,
         spec: &'a Spec,
-        holds: &'a Holds,
+        directive: &'a Directive,
         instances: u32,
     ) -> Context<'a> {
-        let goal = match input.records.service.desired() {
+        let goal = match directive.desired {
             Desired::Deleted => Goal::Delete,
             Desired::Paused => Goal::Pause,
             Desired::Running if spec.in_downtime(input.wall_ms) => Goal::Pause,
             Desired::Running => Goal::Run(instances as usize),
         };
+        let is_plain = input.records.groups.is_empty();
         Context {
             input,
             limits,
             spec,
-            root: spec,
+            root: input.records.spec().unwrap_or(spec),
             goal,
-            holds,
+            directive,
+            holds: &directive.holds,
+            record: None,
+            stored: if is_plain {
+                input.records.instances.iter().collect()
+            } else {
+                Vec::new()
+            },
             service_sites: None,
-            directive: None,
+            holds_still: false,
+        }
+    }
+
+    /// The context of a group that is to run `spec`.
+    pub(crate) fn of_group(
+        input: ServiceInput<'a>,
+        limits: &'a ServiceLimits,
+        spec: &'a Spec,
+        directive: &'a Directive,
+        group: &'a Group,
+        sites: &'a SiteCounts,
+    ) -> Context<'a> {
+        Context {
+            record: Some(group),
+            stored: instances_of(input.records, Some(group)).collect(),
+            service_sites: Some(sites),
+            ..Context::of_service(input, limits, spec, directive, spec.scaling.min)
         }
     }
 
     /// Whether this is a group of a component, as opposed to a service without components.
     pub(super) fn is_shard(&self) -> bool {
-        !self.root.components.is_empty()
+        self.record.is_some()
+    }
+
+    /// The number of instances that should run, unless all stop.
+    pub(super) fn desired(&self) -> Option<usize> {
+        match self.goal {
+            Goal::Run(desired) => Some(desired),
+            Goal::Pause | Goal::Delete => None,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.desired().is_some()
+    }
+
+    pub(super) fn stored_status(&self) -> &'a Status {
+        self.record
+            .map_or(&self.input.records.service.status, |group| &group.status)
+    }
+
+    /// The group's spec in a version.
+    pub(super) fn part(&self, version: u64) -> Option<&'a Spec> {
+        if version == self.directive.version {
+            return Some(self.spec);
+        }
+        let component = self.record.map_or("", |group| &group.id.component);
+        self.input.records.part(version, component)
+    }
+
+    /// Who chooses the primary; `None` without roles.
+    pub(super) fn election(&self) -> Option<Election> {
+        self.spec.roles.as_ref().map(Roles::election)
     }
 
     pub(super) fn is_reachable(&self, host: u64) -> bool {
@@ -93,15 +158,13 @@ impl<'a> Context<'a> {
 
     /// Whether the instance has the desired version and restart count.
     pub(super) fn is_current(&self, instance: &Instance) -> bool {
-        let service = &self.input.records.service;
-        instance.version == service.version && instance.restarts == service.restarts
+        instance.version == self.directive.version && instance.restarts == self.directive.restarts
     }
 
     /// How the instance is started, in its own version.
     pub(super) fn launch_of(&self, instance: &Instance) -> Cow<'a, Launch> {
-        let version = self.input.records.version(instance.version);
-        version
-            .map_or(self.spec, |version| &version.spec)
+        self.part(instance.version)
+            .unwrap_or(self.spec)
             .launch_for(instance.ordinal)
     }
 
@@ -123,9 +186,7 @@ impl<'a> Context<'a> {
 
     /// Whether an operator has suspended the group's failovers and voluntary stops.
     pub(super) fn is_in_maintenance(&self) -> bool {
-        let roles = self.spec.roles.as_ref();
-        self.input.records.service.maintenance
-            && roles.is_some_and(|roles| roles.election() == Election::Holdfast)
+        self.input.records.service.maintenance && self.election() == Some(Election::Holdfast)
     }
 
     /// The instance's failover priority. 0 means that it must not serve as the primary.

@@ -1,15 +1,42 @@
-//! The working copy of a group's records, which the stages change.
+//! The working copy of a group's records. The stages read it, and [`Draft::perform`] is the only code that changes it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use service_machine::guard::Gate;
 use service_machine::{
     Cause, Group, Instance, InstanceIntent, InstanceState, ServiceRecords, Status, Step, StopReason,
-    truncate_text,
 };
 
-use super::{Context, InFlightCounts, ServicePlan};
+use super::decision::{Decision, StopCause};
+use super::{Context, InFlightCounts, Permits, ServicePlan, election};
 use crate::reason::Reason;
+
+/// Decides something for the whole group.
+type ForGroup = fn(&Context<'_>, &Draft<'_>) -> Vec<Decision>;
+/// Decides something for one instance.
+type ForInstance = fn(&Context<'_>, &Draft<'_>, &Instance) -> Vec<Decision>;
+
+/// One question of a pass. Its decisions are performed before the next is asked.
+pub(super) enum Stage {
+    Once(ForGroup),
+    /// Asked until it decides nothing.
+    Repeated(ForGroup),
+    /// Asked about every instance, by id.
+    Each(ForInstance),
+    /// Like `Each`, but only about those that may still change their state in this pass.
+    EachMovable(ForInstance),
+    /// Asked about the selected instances, in their order.
+    Selected(fn(&Context<'_>, &Draft<'_>) -> Vec<u64>, ForInstance),
+}
+
+/// How a pass goes on after some decisions.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Flow {
+    Continue,
+    EndStage,
+    EndSection,
+}
 
 pub(super) struct Draft<'a> {
     stored: &'a ServiceRecords,
@@ -18,13 +45,18 @@ pub(super) struct Draft<'a> {
     pub(super) instances: BTreeMap<u64, Instance>,
     /// New instances. The state machine assigns their ids.
     pub(super) added: Vec<Instance>,
-    pub(super) removed: Vec<u64>,
+    removed: Vec<u64>,
+    /// The instances that this pass starts.
+    pub(super) started: Vec<u64>,
+    /// Why this pass has marked instances for removal.
+    pub(super) removals: BTreeMap<u64, StopCause>,
     /// Stops in flight, including those planned in this pass.
     pub(super) stopping: InFlightCounts,
+    pub(super) permits: Permits,
     pub(super) status: Status,
-    /// Unused for a service without components.
+    /// The default one in a service without components.
     pub(super) group: Group,
-    /// What prevents progress, if that is more important than the state of any one instance.
+    /// The most important of the obstacles that the stages have named.
     pub(super) blocked: Option<Reason>,
     /// The changes to volumes.
     pub(super) plan: ServicePlan,
@@ -40,24 +72,28 @@ pub(super) struct Finished {
     /// The instances that differ from the stored ones.
     pub(super) step: Step,
     pub(super) plan: ServicePlan,
+    /// With the permits that the pass has taken.
+    pub(super) gate: Gate,
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(context: &Context<'a>, status: Status, group: Group) -> Draft<'a> {
-        let input = context.input;
-        let instances = input.records.instances.iter();
+    pub(super) fn new(context: &Context<'a>, status: Status, gate: Gate) -> Draft<'a> {
+        let instances = context.stored.iter().copied();
         let stopping = instances.clone().filter(|existing| is_being_stopped(existing));
         Draft {
-            stored: input.records,
-            now_ms: input.now_ms,
+            stored: context.input.records,
+            now_ms: context.input.now_ms,
             instances: instances
                 .map(|existing| (existing.id, existing.clone()))
                 .collect(),
             added: Vec::new(),
             removed: Vec::new(),
+            started: Vec::new(),
+            removals: BTreeMap::new(),
             stopping: InFlightCounts::new(stopping, |host| host.stopping),
+            permits: Permits::new(gate),
             status,
-            group,
+            group: context.record.cloned().unwrap_or_default(),
             blocked: None,
             plan: ServicePlan::default(),
             wake_ms: Cell::default(),
@@ -77,10 +113,6 @@ impl<'a> Draft<'a> {
             self.wake(at_ms);
         }
         at_ms <= self.now_ms
-    }
-
-    pub(super) fn edit(&mut self, id: u64, change: impl FnOnce(&mut Instance)) {
-        self.instances.entry(id).and_modify(change);
     }
 
     pub(super) fn ids(&self, predicate: impl Fn(&Instance) -> bool) -> Vec<u64> {
@@ -103,14 +135,116 @@ impl<'a> Draft<'a> {
         desired.saturating_sub(offline.count())
     }
 
-    /// Changes an instance's state, unless it has already changed in this step. Further transitions wait
-    /// until this step is committed. The state machine sets the stored `since_ms`.
-    pub(super) fn transition(&mut self, id: u64, state: InstanceState, cause: Cause, text: &str) {
+    /// Whether the instance has another state or incarnation than the stored one. Its next state has to wait until that is
+    /// committed.
+    pub(super) fn has_transitioned(&self, id: u64) -> bool {
+        let phase = |instance: &Instance| (instance.state(), instance.incarnation);
+        self.stored.instance(id).map(phase) != self.instances.get(&id).map(phase)
+    }
+
+    /// Asks the stages of a section in their order, and performs their decisions.
+    pub(super) fn run(&mut self, context: &Context<'_>, section: &[Stage]) {
+        for stage in section {
+            let flow = match *stage {
+                Stage::Once(decide) => self.perform(context, decide(context, self)),
+                Stage::Repeated(decide) => loop {
+                    let decisions = decide(context, self);
+                    if decisions.is_empty() {
+                        break Flow::Continue;
+                    }
+                    self.perform(context, decisions);
+                },
+                Stage::Each(decide) => self.run_each(context, self.ids(|_| true), decide),
+                Stage::EachMovable(decide) => self.run_each(
+                    context,
+                    self.ids(|instance| !self.has_transitioned(instance.id)),
+                    decide,
+                ),
+                Stage::Selected(select, decide) => self.run_each(context, select(context, self), decide),
+            };
+            if flow == Flow::EndSection {
+                return;
+            }
+        }
+    }
+
+    fn run_each(&mut self, context: &Context<'_>, ids: Vec<u64>, decide: ForInstance) -> Flow {
+        let mut flows = ids
+            .into_iter()
+            .map(|id| self.perform(context, decide(context, self, &self.instances[&id])));
+        flows
+            .find(|flow| *flow != Flow::Continue)
+            .unwrap_or(Flow::Continue)
+    }
+
+    /// Carries out decisions, in their order.
+    pub(super) fn perform(&mut self, context: &Context<'_>, decisions: Vec<Decision>) -> Flow {
+        let mut flow = Flow::Continue;
+        for decision in decisions {
+            match decision {
+                Decision::Transition {
+                    id,
+                    state,
+                    cause,
+                    text,
+                } => self.transition(id, state, cause, text),
+                Decision::Start { id, incarnation } => {
+                    self.transition(id, InstanceState::Provisioning, Cause::None, String::new());
+                    self.edit(id, |started| started.incarnation = incarnation);
+                    self.started.push(id);
+                }
+                Decision::Remove(id, cause) => {
+                    self.edit(id, |removed| removed.set_intent(InstanceIntent::Gone));
+                    self.removals.insert(id, cause);
+                }
+                Decision::Set(id, field) => self.edit(id, |instance| field.write(instance)),
+                Decision::Add(instance) => self.added.push(*instance),
+                Decision::Delete(id) => self.removed.extend(self.instances.remove(&id).map(|old| old.id)),
+                Decision::Grant(id, action) => {
+                    let permit = self
+                        .stored
+                        .instance(id)
+                        .map(|stored| self.permits.grant(stored, action));
+                    self.edit(id, |instance| instance.permit = permit);
+                }
+                Decision::Reserve(id) => self
+                    .stored
+                    .instance(id)
+                    .into_iter()
+                    .for_each(|own| self.permits.reserve(own)),
+                Decision::Deny(denial) => self.permits.deny(denial),
+                Decision::Clear(id) => drop(self.permits.cleared.insert(id)),
+                Decision::Role(event) => self.group = election::after(context, self, event),
+                Decision::Group(field) => field.write(&mut self.group),
+                Decision::Status(field) => field.write(&mut self.status),
+                Decision::RetainVolume(volume) => self.plan.volumes.push(volume),
+                Decision::ReuseVolume(id) => self.plan.removed_volumes.push(id),
+                Decision::Wait(reason) => {
+                    let known = self.blocked.take().into_iter();
+                    self.blocked = known.chain([reason]).min_by_key(Reason::rank);
+                }
+                Decision::EndStage => flow = Flow::EndStage,
+                Decision::EndSection => flow = Flow::EndSection,
+            }
+        }
+        flow
+    }
+
+    fn edit(&mut self, id: u64, change: impl FnOnce(&mut Instance)) {
+        self.instances.entry(id).and_modify(change);
+    }
+
+    /// The state machine sets the stored `since_ms`, and would refuse two transitions as one.
+    fn transition(&mut self, id: u64, state: InstanceState, cause: Cause, text: String) {
         use InstanceState::{Draining, Lost, Offline, Terminating};
-        let has_moved = self.has_transitioned(id);
-        let Some(instance) = self.instances.get_mut(&id).filter(|_| !has_moved) else {
-            return;
-        };
+        debug_assert!(
+            !self.has_transitioned(id),
+            "instance {id} gets a second state, {state:?}: {text}"
+        );
+        let instance = self
+            .instances
+            .get_mut(&id)
+            .expect("a stage decides about instances of the draft");
         let continues_stop = matches!(instance.state(), Draining | Terminating | Lost)
             && matches!(state, Terminating | Offline | Lost);
         if !continues_stop {
@@ -118,31 +252,12 @@ impl<'a> Draft<'a> {
         }
         instance.set_state(state);
         instance.set_cause(cause);
-        instance.text = truncate_text(text);
+        instance.text = text;
         instance.since_ms = self.now_ms;
         instance.unplaceable = false;
         if is_being_stopped(instance) {
             self.stopping.add(instance.host);
         }
-    }
-
-    pub(super) fn has_transitioned(&self, id: u64) -> bool {
-        let phase = |instance: &Instance| (instance.state(), instance.incarnation);
-        self.stored.instance(id).map(phase) != self.instances.get(&id).map(phase)
-    }
-
-    /// Whether the instance has another incarnation than the stored one.
-    pub(super) fn has_restarted(&self, id: u64) -> bool {
-        let incarnation = |instance: &Instance| instance.incarnation;
-        self.stored.instance(id).map(incarnation) != self.instances.get(&id).map(incarnation)
-    }
-
-    pub(super) fn complete_hook(&mut self, id: u64, name: &str) {
-        self.edit(id, |instance| {
-            if !instance.has_completed(name) {
-                instance.completed_hooks.push(name.to_owned());
-            }
-        });
     }
 
     pub(super) fn finish(self) -> Finished {
@@ -156,13 +271,18 @@ impl<'a> Draft<'a> {
             ..Step::default()
         };
         Finished {
+            group: Group {
+                status: self.status.clone(),
+                ..self.group
+            },
             status: self.status,
-            group: self.group,
             step,
             plan: ServicePlan {
                 wake_ms: self.wake_ms.get(),
+                denied: self.permits.denied,
                 ..self.plan
             },
+            gate: self.permits.gate,
         }
     }
 }

@@ -18,8 +18,10 @@
 //!
 //! `failover` makes unplanned changes, `resumption` those without a quorum, and `switchover` planned ones. `members`
 //! maintains who counts as a replica, `planned_restart` keeps one counting across a restart, and `observed` handles groups
-//! that elect their own primary. `outage` explains why a primary takes no writes. See docs/design/failover.md.
+//! that elect their own primary. Their decisions are the events of `event`. `outage` explains why a primary takes no
+//! writes. See docs/design/failover.md.
 
+mod event;
 mod failover;
 mod members;
 mod observed;
@@ -28,20 +30,19 @@ mod planned_restart;
 mod resumption;
 mod switchover;
 
-use std::collections::BTreeMap;
-
-use service_machine::group::{Member, PrimaryChange, RolePhase, Tail};
+use service_machine::group::{Member, MemberEvent, RolePhase};
 use service_machine::workload::{Election, PRIMARY, REPLICA, Roles};
-use service_machine::{Instance, InstanceIntent, InstanceState, truncate_text};
+use service_machine::{Instance, InstanceIntent, InstanceState};
 
+use super::decision::{Decision, Field, GroupField};
+use super::draft::Stage;
 use super::{Context, Draft, Goal, ObservedInstance, ObservedRole, ProcessStatus, RoleAction, upgrade};
-pub(super) use members::{choose_first_primary, leave_membership};
+pub(super) use event::{RoleEvent, after};
+pub(super) use members::{choose_first_primary, distrust_replicas, fence_for_leaving};
 pub(super) use outage::{is_primary_dead, outage};
 pub(super) use planned_restart::fence_for_restart;
-pub(super) use switchover::{begin_switchover, switchover_candidate};
+pub(super) use switchover::{switchover_candidate, switchover_to};
 
-/// Number of changes of primary that a group keeps for inspection.
-const PRIMARY_CHANGES: usize = 8;
 /// Number of recent failures beyond which a member is not expected to run for long enough to be fenced.
 const HAND_OVER_FAILURES: usize = 3;
 
@@ -54,45 +55,71 @@ pub(super) fn seed(context: &Context<'_>, draft: &Draft<'_>) -> Option<u64> {
     live(context, draft, first.id).map(|_| first.id)
 }
 
-pub(super) fn elect(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let roles = context.spec.roles.as_ref();
-    if context.directive.is_none()
-        || (!is_record_current(context, draft) && !members::recover_from_restore(context, draft, roles))
-    {
-        return;
-    }
-    let Some(roles) = roles else {
-        draft.group.replication.set_phase(RolePhase::Vacant);
-        draft.group.replication.primary = 0;
-        draft.group.replication.members = Vec::new();
-        return;
+pub(super) const ELECT: &[Stage] = &[
+    Stage::Once(members::recover_from_restore),
+    Stage::Once(watch_hosts),
+    Stage::Once(members::expire_trust),
+    Stage::Once(planned_restart::restore_trust),
+    Stage::Once(end_unless_electing),
+    Stage::Once(confirm_promotion),
+    Stage::Once(members::admit_successors),
+    Stage::Once(advance_election),
+    Stage::Once(observed::time_switchover),
+    Stage::Once(switchover::take_switchover_request),
+    Stage::Once(switchover::replace_ineligible_primary),
+];
+
+/// Whether a member that is about to stop has been fenced as far as that is needed.
+pub(super) enum Fence {
+    Done,
+    /// With the members, if this begins the fence.
+    Awaited(Option<Vec<Member>>),
+}
+
+/// The group's members after an event has happened to one of them.
+fn members_after(draft: &Draft<'_>, id: u64, event: MemberEvent) -> Vec<Member> {
+    let members = draft.group.replication.members.iter();
+    let next = |member: &Member| {
+        if member.instance == id {
+            member.after(event)
+        } else {
+            *member
+        }
     };
-    for id in draft.ids(|_| true) {
-        let silent_ms = context
-            .input
-            .hosts
-            .get(&draft.instances[&id].host)
-            .map_or(0, |host| host.silent_ms);
+    members.map(next).collect()
+}
+
+/// Writes the members if they have changed.
+fn set_members(draft: &Draft<'_>, members: Vec<Member>) -> Vec<Decision> {
+    let has_changed = members != draft.group.replication.members;
+    Vec::from_iter(has_changed.then_some(Decision::Group(GroupField::Members(members))))
+}
+
+/// Schedules a pass for when a silent host counts as failed. A group without roles has no election.
+fn watch_hosts(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let Some(roles) = &context.spec.roles else {
+        let replication = &draft.group.replication;
+        let had_roles = replication.primary != 0 || replication.phase() != RolePhase::Vacant;
+        let vacate = had_roles.then_some(Decision::Role(RoleEvent::Vacate));
+        return vacate.into_iter().chain([Decision::EndSection]).collect();
+    };
+    for instance in draft.instances.values() {
+        let host = context.input.hosts.get(&instance.host);
+        let silent_ms = host.map_or(0, |host| host.silent_ms);
         if (1..roles.failover_after_ms).contains(&silent_ms) {
             draft.wake(context.input.now_ms + roles.failover_after_ms - silent_ms);
         }
     }
-    members::expire_trust(context, draft);
-    // `apply` checks a promotion against the stored record, so the trust is committed first.
-    if planned_restart::restore_trust(context, draft) || upgrade::is_converting(draft) {
-        return;
-    }
-    if !matches!(context.goal, Goal::Run(_)) {
-        draft.group.switchover = None;
-        return;
-    }
-    match roles.election() {
-        Election::Holdfast => advance_election(context, draft, roles),
-        Election::Instances => observed::observe_election(context, draft),
-    }
-    if draft.group.replication.phase() == RolePhase::Serving {
-        switchover::take_switchover_request(context, draft);
-        switchover::replace_ineligible_primary(context, draft);
+    Vec::new()
+}
+
+fn end_unless_electing(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if upgrade::is_converting(draft) {
+        vec![Decision::EndSection]
+    } else if !context.is_running() {
+        vec![Decision::Group(GroupField::NoSwitchover), Decision::EndSection]
+    } else {
+        Vec::new()
     }
 }
 
@@ -188,21 +215,6 @@ pub(super) fn served_data_version(context: &Context<'_>, draft: &Draft<'_>) -> O
     Some(role.data_version).filter(|version| *version != 0)
 }
 
-/// Promotes the fenced primary again, with data that no other member has.
-pub(super) fn resume_with_new_data(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let primary = draft.group.replication.primary;
-    choose(context, draft, primary, BTreeMap::new(), "");
-    let members = draft.group.replication.members.iter_mut();
-    for member in members.filter(|member| member.instance != primary) {
-        *member = Member {
-            instance: member.instance,
-            leaving: member.leaving,
-            diverged: true,
-            ..Member::default()
-        };
-    }
-}
-
 /// Whether an instance is ready and, with roles, is the primary or is replicating it right now.
 pub(super) fn is_healthy(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
     let replication = &draft.group.replication;
@@ -286,191 +298,69 @@ pub(super) fn must_hand_over(draft: &Draft<'_>, instance: &Instance) -> bool {
     draft.group.replication.primary == instance.id && instance.failures_ms.len() <= HAND_OVER_FAILURES
 }
 
-/// Sets the role that endpoints and operators see.
-pub(super) fn label_roles(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let replication = &draft.group.replication;
-    let has_roles = context.spec.roles.is_some();
-    let elects_itself = context
-        .spec
-        .roles
-        .as_ref()
-        .is_some_and(|roles| roles.election() == Election::Instances);
-    let is_serving = replication.phase() == RolePhase::Serving
-        || (elects_itself && replication.phase() == RolePhase::Demoting);
-    for instance in draft
-        .instances
-        .values_mut()
-        .filter(|_| context.directive.is_some())
-    {
-        let is_up = instance.presumed_ready
-            || matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
-        let is_relay = replication.relays && context.priority(instance) == 0;
-        let role = match replication.primary == instance.id {
-            true if is_serving && instance.state().should_run() && !is_relay => PRIMARY,
-            false if is_up && has_roles => REPLICA,
-            _ => "",
-        };
-        role.clone_into(&mut instance.role);
-    }
+/// Whether the instance is being removed, but has to run again because no other member has succeeded it as the primary.
+pub(super) fn has_to_resume(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
+    instance.intent() == InstanceIntent::Gone
+        && instance.state() != InstanceState::Failed
+        && must_hand_over(draft, instance)
+        && context.election() == Some(Election::Holdfast)
+        && context.goal != Goal::Delete
+        && context.input.hosts.contains_key(&instance.host)
 }
 
-fn advance_election(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) {
-    let primary = draft.group.replication.primary;
-    if draft.group.replication.phase() == RolePhase::Promoting
-        && confirmed(context, draft, primary, RoleAction::Promote).is_some()
-    {
-        enter(context, draft, RolePhase::Serving);
-    }
+/// Sets the role that endpoints and operators see.
+pub(super) fn label_role(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    let elects_itself = context.election() == Some(Election::Instances);
+    let is_serving = replication.phase() == RolePhase::Serving
+        || (elects_itself && replication.phase() == RolePhase::Demoting);
+    let is_up =
+        instance.presumed_ready || matches!(instance.state(), InstanceState::Ready | InstanceState::Draining);
+    let is_relay = replication.relays && context.priority(instance) == 0;
+    let role = match replication.primary == instance.id {
+        true if is_serving && instance.state().should_run() && !is_relay => PRIMARY,
+        false if is_up && context.spec.roles.is_some() => REPLICA,
+        _ => "",
+    };
+    let has_changed = context.is_shard() && instance.role != role;
+    Vec::from_iter(has_changed.then_some(Decision::Set(instance.id, Field::Role(role))))
+}
+
+fn confirm_promotion(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    let is_confirmed = context.election() == Some(Election::Holdfast)
+        && replication.phase() == RolePhase::Promoting
+        && confirmed(context, draft, replication.primary, RoleAction::Promote).is_some();
+    Vec::from_iter(is_confirmed.then_some(Decision::Role(RoleEvent::Enter(RolePhase::Serving))))
+}
+
+fn advance_election(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let roles = context.spec.roles.as_ref();
+    let Some(roles) = roles.filter(|roles| roles.election() == Election::Holdfast) else {
+        return observed::observe_election(context, draft);
+    };
     let is_forced = draft.group.switchover.is_some_and(|request| request.force);
+    let fail_over = |reason| vec![Decision::Role(RoleEvent::BeginFailover(reason))];
     match draft.group.replication.phase() {
         RolePhase::Vacant => members::adopt_existing_data(context, draft),
         RolePhase::Fencing => failover::finish_failover(context, draft, roles),
         RolePhase::Promoting | RolePhase::Demoting if is_forced => {
-            begin_failover(context, draft, "an operator is forcing another primary")
+            fail_over("an operator is forcing another primary")
         }
         phase => {
             let diagnosis = failover::diagnose(context, draft, roles);
-            let replication = &mut draft.group.replication;
-            replication.checks_primary = diagnosis.checks_primary;
-            replication.waiting_since_ms = diagnosis.waiting_since_ms;
-            replication.retry_ms = diagnosis.retry_ms;
-            match diagnosis.failure {
-                Some(reason) => begin_failover(context, draft, reason),
+            let mut decisions = vec![
+                Decision::Group(GroupField::ChecksPrimary(diagnosis.checks_primary)),
+                Decision::Group(GroupField::WaitingSince(diagnosis.waiting_since_ms)),
+                Decision::Group(GroupField::RetryAt(diagnosis.retry_ms)),
+            ];
+            decisions.extend(match diagnosis.failure {
+                Some(reason) => fail_over(reason),
                 None if phase == RolePhase::Demoting => switchover::finish_switchover(context, draft),
                 None if phase == RolePhase::Serving => members::update_members(context, draft, roles),
-                None => {}
-            }
+                None => Vec::new(),
+            });
+            decisions
         }
     }
-}
-
-fn enter(context: &Context<'_>, draft: &mut Draft<'_>, phase: RolePhase) {
-    let replication = &mut draft.group.replication;
-    replication.set_phase(phase);
-    replication.since_ms = context.input.now_ms;
-    replication.waiting_since_ms = 0;
-    replication.checks_primary = false;
-    if matches!(phase, RolePhase::Serving | RolePhase::Fencing | RolePhase::Vacant) {
-        replication.candidate = 0;
-    }
-}
-
-/// Starts a new term, which ends the role hooks of the previous one.
-fn begin_term(context: &Context<'_>, draft: &mut Draft<'_>, phase: RolePhase, reason: &str) {
-    let reported = context.input.reports.get(&draft.group.replication.primary);
-    let position = reported
-        .and_then(|report| report.role.as_ref())
-        .map_or(0, |role| role.position);
-    enter(context, draft, phase);
-    resumption::note_unfollowed(context, draft);
-    let replication = &mut draft.group.replication;
-    replication.term += 1;
-    replication.reason = truncate_text(reason);
-    replication.position = position.max(replication.position);
-    replication
-        .members
-        .iter_mut()
-        .for_each(|member| member.follows = 0);
-}
-
-pub(super) fn begin_failover(context: &Context<'_>, draft: &mut Draft<'_>, reason: &str) {
-    begin_term(context, draft, RolePhase::Fencing, reason);
-}
-
-/// Makes `to` the primary. A member stays trusted if its log is known to be a prefix of that of `to`.
-fn choose(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    to: u64,
-    positions: BTreeMap<u64, u64>,
-    remark: &str,
-) {
-    let incarnation = draft
-        .instances
-        .get(&to)
-        .map_or(0, |instance| instance.incarnation);
-    let replication = &mut draft.group.replication;
-    let is_trusted = replication.member(to).is_some_and(|member| member.trusted != 0);
-    let has_whole_log = replication.phase() == RolePhase::Demoting || replication.primary == to;
-    let acks = context.spec.roles.as_ref().map_or(0, |roles| roles.acks);
-    let has_quorum = acks > 0
-        && replication.phase() == RolePhase::Fencing
-        && replication.may_promote(to, acks, &positions);
-    for member in &mut replication.members {
-        member.restart = None;
-        let is_behind = positions
-            .get(&member.instance)
-            .is_some_and(|position| Some(position) <= positions.get(&to));
-        let is_prefix = is_behind || (has_whole_log && is_trusted);
-        if replication.primary != to && (!is_prefix || member.tail() != Tail::None) {
-            member.diverged = true;
-        }
-        if !is_prefix {
-            member.set_tail(member.tail().max(if has_quorum {
-                Tail::Unacknowledged
-            } else {
-                Tail::Unknown
-            }));
-        }
-        if member.instance == to {
-            *member = Member {
-                instance: to,
-                trusted: incarnation,
-                in_sync: true,
-                ..Member::default()
-            };
-        } else if !is_trusted || !(has_whole_log || is_behind) {
-            member.trusted = 0;
-            member.in_sync = false;
-        }
-        if !member.in_sync || member.leaving {
-            member.round = 0;
-            member.target = None;
-        }
-    }
-    let reason = format!("{}{remark}", replication.reason);
-    record_change(context, draft, to, positions, &reason);
-    let is_barred = draft
-        .instances
-        .get(&to)
-        .is_some_and(|instance| context.priority(instance) == 0);
-    let is_forced = draft
-        .group
-        .switchover
-        .is_some_and(|request| request.force && request.to == to);
-    let replication = &mut draft.group.replication;
-    // A primary that resumes stays what it was.
-    if replication.primary != to {
-        replication.relays = is_barred && !is_forced && replication.phase() == RolePhase::Fencing;
-    }
-    draft.group.replication.primary = to;
-    draft.group.replication.incarnation = incarnation;
-    draft.group.switchover.take_if(|request| request.force);
-    enter(context, draft, RolePhase::Promoting);
-}
-
-fn record_change(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    to: u64,
-    positions: BTreeMap<u64, u64>,
-    reason: &str,
-) {
-    let replication = &mut draft.group.replication;
-    replication.changes.push(PrimaryChange {
-        term: replication.term,
-        wall_ms: context.input.wall_ms,
-        from: replication.primary,
-        to,
-        reason: truncate_text(reason),
-        lag: positions
-            .get(&to)
-            .map_or(0, |position| replication.position.saturating_sub(*position)),
-        positions,
-    });
-    replication
-        .changes
-        .drain(..replication.changes.len().saturating_sub(PRIMARY_CHANGES));
-    replication.reason = String::new();
-    replication.position = 0;
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, Service, ServiceRecords, Version};
+use service_machine::guard::Gate;
+use service_machine::{GroupId, Instance, InstanceIntent, InstanceState, ServiceRecords};
 
 use super::eligibility::Reserved;
 use super::sites::SiteCounts;
 use super::{Context, Draft, HostView, ServiceInput, ServiceLimits, eligibility, rank};
 use crate::change::Holds;
+use crate::components::Directive;
 
 /// Maximum number of instances that are explained if none is named.
 const INSTANCES: usize = 100;
@@ -91,43 +93,25 @@ impl PlacedService {
         inspect: impl FnOnce(&Context<'_>, &Draft<'_>) -> T,
     ) -> Option<T> {
         let all = &self.records;
-        let root = self.records.spec()?;
-        let spec = root.part(&id.component)?;
-        let group = all.groups.get(id);
-        let is_member =
-            |instance: &&Instance| instance.shard == id.shard && instance.component == id.component;
-        let records = ServiceRecords {
-            service: Service {
-                status: group.map_or(&all.service.status, |group| &group.status).clone(),
-                ..all.service.clone()
-            },
-            versions: vec![Version {
-                number: all.service.version,
-                spec: spec.clone(),
-                ..Version::default()
-            }],
-            instances: all.instances.iter().filter(is_member).cloned().collect(),
-            ..ServiceRecords::default()
-        };
+        let spec = all.spec()?.part(&id.component)?;
         let input = ServiceInput {
-            records: &records,
+            records: all,
             hosts: &self.hosts,
             reports: &BTreeMap::new(),
             now_ms: self.now_ms,
             wall_ms: 0,
         };
         let limits = ServiceLimits::default();
-        let holds = Holds::default();
-        let status = records.service.status.clone();
-        let context = Context {
-            root,
-            service_sites: Some(counts),
-            ..Context::new(input, &limits, spec, &holds, status.instances)
+        let directive = Directive::of_service(all, Holds::default());
+        let context = match all.groups.get(id) {
+            Some(group) => Context::of_group(input, &limits, spec, &directive, group, counts),
+            None => Context {
+                service_sites: Some(counts),
+                ..Context::of_service(input, &limits, spec, &directive, all.service.status.instances)
+            },
         };
-        Some(inspect(
-            &context,
-            &Draft::new(&context, status, group.cloned().unwrap_or_default()),
-        ))
+        let draft = Draft::new(&context, context.stored_status().clone(), Gate::default());
+        Some(inspect(&context, &draft))
     }
 }
 

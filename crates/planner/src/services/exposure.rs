@@ -6,6 +6,7 @@
 
 use service_machine::{Cause, Instance, InstanceState};
 
+use super::decision::{Decision, Field};
 use super::{Context, Draft};
 
 /// The version of a new instance that no wave has asked for.
@@ -14,18 +15,18 @@ pub(super) fn version_for_gap(context: &Context<'_>) -> u64 {
     if is_limited {
         context.holds.stable
     } else {
-        context.input.records.service.version
+        context.directive.version
     }
 }
 
 fn stable_exists(context: &Context<'_>) -> bool {
-    context.input.records.version(context.holds.stable).is_some()
+    context.part(context.holds.stable).is_some()
 }
 
 /// Whether the instance has the target, and the stable template differs.
 pub(super) fn is_exposed(context: &Context<'_>, instance: &Instance) -> bool {
     !context.holds.is_waiting
-        && instance.version == context.input.records.service.version
+        && instance.version == context.directive.version
         && !is_stable(context, instance)
 }
 
@@ -35,13 +36,11 @@ pub(super) fn is_abandoned(context: &Context<'_>, instance: &Instance) -> bool {
 }
 
 fn is_stable(context: &Context<'_>, instance: &Instance) -> bool {
-    let all = context.input.records;
-    let versions = all
-        .version(context.holds.stable)
-        .zip(all.version(instance.version));
-    versions.is_none_or(|(stable, own)| {
-        stable.number == own.number || !stable.spec.changes_instance(&own.spec, instance.ordinal)
-    })
+    let parts = context
+        .part(context.holds.stable)
+        .zip(context.part(instance.version));
+    instance.version == context.holds.stable
+        || parts.is_none_or(|(stable, own)| !stable.changes_instance(own, instance.ordinal))
 }
 
 /// Whether the instance has the target although no open wave has room for it.
@@ -63,23 +62,31 @@ pub(super) fn needs_stable(context: &Context<'_>, instance: &Instance) -> bool {
     !instance.pinned && (is_abandoned(context, instance) || is_excess(context, instance))
 }
 
-/// Gives the stable template to the instances that are about to start with one that they may not have.
-pub(super) fn assign_templates(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let is_misplaced = |instance: &Instance| match instance.state() {
+/// Gives the stable template to an instance that is about to start with one that it may not have.
+pub(super) fn assign_template(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    instance: &Instance,
+) -> Vec<Decision> {
+    let is_misplaced = match instance.state() {
         InstanceState::Pending => is_abandoned(context, instance) || is_excess(context, instance),
-        InstanceState::Failed => is_abandoned(context, instance),
+        InstanceState::Failed => is_abandoned(context, instance) && !draft.has_transitioned(instance.id),
         _ => false,
     };
-    for id in draft.ids(|instance| instance.holds_ordinal() && is_misplaced(instance)) {
-        if return_to_stable(context, draft, id) && draft.instances[&id].state() == InstanceState::Failed {
-            draft.transition(
-                id,
-                InstanceState::Pending,
-                Cause::Requested,
-                "retrying with the stable version",
-            );
-        }
+    if !instance.holds_ordinal() || !is_misplaced {
+        return Vec::new();
     }
+    let mut decisions = return_to_stable(context, instance);
+    if !decisions.is_empty() && instance.state() == InstanceState::Failed {
+        let text = "retrying with the stable version";
+        decisions.push(Decision::transition(
+            instance.id,
+            InstanceState::Pending,
+            Cause::Requested,
+            text,
+        ));
+    }
+    decisions
 }
 
 /// The site in which a surge instance must start, because a wave has selected the instance that it replaces by that site.
@@ -92,27 +99,27 @@ pub(super) fn bound_site<'i>(context: &Context<'_>, instance: &'i Instance) -> O
 }
 
 /// Takes the target from an instance that starts in another site than the one for which it got it.
-pub(super) fn check_site(context: &Context<'_>, draft: &mut Draft<'_>, id: u64, site: &str) {
-    let instance = &draft.instances[&id];
+pub(super) fn check_site(context: &Context<'_>, instance: &Instance, site: &str) -> Vec<Decision> {
     if context.holds.is_by_site
         && !instance.site.is_empty()
         && instance.site != site
         && is_exposed(context, instance)
     {
-        return_to_stable(context, draft, id);
+        return_to_stable(context, instance)
+    } else {
+        Vec::new()
     }
 }
 
-/// Returns false if the instance keeps its template because it has data.
-fn return_to_stable(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) -> bool {
-    let instance = &draft.instances[&id];
-    let has_data = instance.has_pinned_data() && (instance.incarnation > 0 || instance.has_run);
-    if !has_data {
-        draft.edit(id, |instance| {
-            instance.version = context.holds.stable;
-            instance.failures_ms.clear();
-            instance.start_ms = 0;
-        });
+/// An instance with data keeps its template.
+fn return_to_stable(context: &Context<'_>, instance: &Instance) -> Vec<Decision> {
+    if instance.has_pinned_data() && (instance.incarnation > 0 || instance.has_run) {
+        return Vec::new();
     }
-    !has_data
+    let fields = [
+        Field::Version(context.holds.stable),
+        Field::Failures(Vec::new()),
+        Field::StartAt(0),
+    ];
+    fields.map(|field| Decision::Set(instance.id, field)).into()
 }

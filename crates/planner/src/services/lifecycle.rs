@@ -3,16 +3,15 @@
 //! Each pass derives the hooks that are still needed from the records. A task is committed before its hook runs,
 //! and its effect is committed together with its end, so a new leader neither skips nor forgets one.
 
-use service_machine::group::{RolePhase, Stage, Task};
+use service_machine::group::{RolePhase, Stage as GroupStage, Task};
 use service_machine::workload::{Election, hook};
 use service_machine::{Instance, InstanceIntent, InstanceState, Phase, instance_name, truncate_text};
+use types::injected_bug::{self, InjectedBug};
 
-use super::{Context, Draft, Goal, Permits, election, upgrade, validation};
-use crate::components::Directive;
+use super::decision::{Decision, Field, GroupField, StatusField};
+use super::draft::Stage;
+use super::{Context, Draft, Goal, election, upgrade, validation};
 use crate::reason::Reason;
-
-/// Number of finished tasks that a group keeps for inspection.
-const FINISHED_TASKS: usize = 4;
 
 /// A hook that has to run.
 #[derive(Clone, Copy)]
@@ -24,74 +23,78 @@ struct Needed {
     runner: Option<u64>,
 }
 
-pub(super) fn run_hooks(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits) {
-    let Some(directive) = context
-        .directive
-        .filter(|_| election::is_record_current(context, draft))
-    else {
-        return;
-    };
-    observe_task(context, draft);
-    advance_stage(context, draft, directive);
-    let needed = needed_hooks(context, draft, permits, directive);
-    let backup = |hook: &str| directive.backup.filter(|_| hook == hook::DUMP).unwrap_or(0);
-    let version = |hook: &str| {
-        if hook == hook::VALIDATE {
+pub(super) const HOOKS: &[Stage] = &[
+    Stage::Once(end_without_record),
+    Stage::Once(observe_task),
+    Stage::Once(bootstrap_without_hook),
+    Stage::Each(join_without_hook),
+    Stage::Once(advance_stage),
+    Stage::Once(choose_task),
+    Stage::Once(name_failure),
+];
+
+fn end_without_record(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let has_record = context.is_shard() && election::is_record_current(context, draft);
+    Vec::from_iter((!has_record).then_some(Decision::EndSection))
+}
+
+fn choose_task(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let directive = context.directive;
+    let needed = needed_hooks(context, draft);
+    let new_task = |needed: &Needed| Task {
+        id: draft.group.last_task + 1,
+        hook: needed.hook.to_owned(),
+        instance: needed.runner.unwrap_or(0),
+        member: needed.member,
+        started_wall_ms: context.input.wall_ms,
+        backup: if needed.hook == hook::DUMP {
+            directive.backup.unwrap_or(0)
+        } else {
+            0
+        },
+        version: if needed.hook == hook::VALIDATE {
             directive.version
         } else {
             0
-        }
+        },
+        ..Task::default()
     };
-    let is_current = |needed: &&Needed| {
-        let task = draft.group.task.as_ref();
-        task.is_some_and(|task| {
-            (task.hook.as_str(), task.member, task.backup, task.version)
-                == (
-                    needed.hook,
-                    needed.member,
-                    backup(needed.hook),
-                    version(needed.hook),
-                )
-        })
-    };
-    let current = needed.iter().find(is_current);
     let runnable = needed.iter().find(|needed| needed.runner.is_some());
-    // A task keeps its id while it waits for an instance, unless another task could run instead.
-    if let Some(current) = current.filter(|current| current.runner.is_some() || runnable.is_none()) {
-        if let (Some(task), Some(runner)) = (&mut draft.group.task, current.runner) {
-            task.instance = runner;
-        }
-    } else {
-        draft.group.last_task += u64::from(runnable.is_some());
-        draft.group.task = runnable.map(|needed| Task {
-            id: draft.group.last_task,
-            hook: needed.hook.to_owned(),
-            instance: needed.runner.unwrap_or(0),
-            member: needed.member,
-            started_wall_ms: context.input.wall_ms,
-            backup: backup(needed.hook),
-            version: version(needed.hook),
-            ..Task::default()
-        });
-    }
-    if let Some(task) = draft.group.task.as_ref().filter(|task| task.failures > 0) {
-        let runner = draft
-            .instances
-            .get(&task.instance)
-            .map(instance_name)
-            .unwrap_or_default();
-        draft.blocked.get_or_insert(Reason::TaskFailing {
+    let continued = draft.group.task.as_ref().and_then(|task| {
+        let current = needed.iter().find(|needed| {
+            let new = new_task(needed);
+            (&new.hook, new.member, new.backup, new.version)
+                == (&task.hook, task.member, task.backup, task.version)
+        })?;
+        // A task keeps its id while it waits for an instance, unless another task could run instead.
+        (current.runner.is_some() || runnable.is_none()).then(|| Task {
+            instance: current.runner.unwrap_or(task.instance),
+            ..task.clone()
+        })
+    });
+    let next = continued.or_else(|| runnable.map(new_task));
+    Vec::from_iter((next != draft.group.task).then_some(Decision::Group(GroupField::Task(next))))
+}
+
+fn name_failure(_context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let failing = draft.group.task.as_ref().filter(|task| task.failures > 0);
+    Vec::from_iter(failing.map(|task| {
+        Decision::Wait(Reason::TaskFailing {
             hook: task.hook.clone(),
-            runner,
+            runner: draft
+                .instances
+                .get(&task.instance)
+                .map(instance_name)
+                .unwrap_or_default(),
             output: task.output.clone(),
-        });
-    }
+        })
+    }))
 }
 
 /// Copies the task's progress from its host's report, and applies its effect once it has succeeded.
-fn observe_task(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let Some(mut task) = draft.group.task.take() else {
-        return;
+fn observe_task(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let Some(mut task) = draft.group.task.clone() else {
+        return Vec::new();
     };
     let reported = election::live(context, draft, task.instance).and_then(|report| report.task.as_ref());
     let reported = reported.filter(|reported| reported.id == task.id);
@@ -99,83 +102,95 @@ fn observe_task(context: &Context<'_>, draft: &mut Draft<'_>) {
         task.failures = reported.failures;
         task.output = truncate_text(&reported.output);
     }
+    let set = |field| vec![Decision::Group(field)];
     if !task.skipped && !reported.is_some_and(|reported| reported.done) {
-        draft.group.task = Some(task);
-        return;
+        return set(GroupField::Task(Some(task)));
     }
-    match task.hook.as_str() {
+    let mut decisions = match task.hook.as_str() {
         hook::BOOTSTRAP | hook::LOAD => finish_bootstrap(context, draft, task.instance),
-        hook::SHARD_ADD => draft.group.set_stage(Stage::Active),
-        hook::SHARD_REMOVE => draft.group.set_stage(Stage::Removed),
-        hook::DUMP => draft.group.backup = task.backup,
-        hook::VALIDATE => draft.group.validated = task.version,
-        hook::UPGRADE_CHECK => upgrade::finish_check(draft, task.member),
+        hook::SHARD_ADD => set(GroupField::Stage(GroupStage::Active)),
+        hook::SHARD_REMOVE => set(GroupField::Stage(GroupStage::Removed)),
+        hook::DUMP => set(GroupField::Backup(task.backup)),
+        hook::VALIDATE => set(GroupField::Validated(task.version)),
+        hook::UPGRADE_CHECK => vec![upgrade::finish_check(draft, task.member)],
         hook::UPGRADE => upgrade::commit(context, draft),
-        hook::CHECK => {}
+        hook::CHECK => Vec::new(),
         // The probes show whether it worked.
-        hook::SWITCHOVER => draft.group.replication.waiting_since_ms = context.input.now_ms.max(1),
-        name => draft.complete_hook(task.member, name),
-    }
-    let finished = &mut draft.group.finished_tasks;
-    finished.push(task);
-    finished.drain(..finished.len().saturating_sub(FINISHED_TASKS));
+        hook::SWITCHOVER => set(GroupField::WaitingSince(context.input.now_ms.max(1))),
+        name => vec![Decision::Set(task.member, Field::CompletedHook(name.to_owned()))],
+    };
+    decisions.push(Decision::Group(GroupField::FinishedTask(task)));
+    decisions
 }
 
-fn finish_bootstrap(context: &Context<'_>, draft: &mut Draft<'_>, seed: u64) {
-    draft.group.set_stage(Stage::Adding);
-    draft.complete_hook(seed, hook::MEMBER_JOIN);
-    election::choose_first_primary(context, draft, seed);
+fn finish_bootstrap(context: &Context<'_>, draft: &Draft<'_>, seed: u64) -> Vec<Decision> {
+    let mut decisions = vec![
+        Decision::Group(GroupField::Stage(GroupStage::Adding)),
+        Decision::Set(seed, Field::CompletedHook(hook::MEMBER_JOIN.to_owned())),
+    ];
+    decisions.extend(election::choose_first_primary(context, draft, seed));
+    decisions
 }
 
 fn has_hook(context: &Context<'_>, name: &str) -> bool {
     context.spec.hooks.contains_key(name)
 }
 
-fn bootstrap_hook(context: &Context<'_>, draft: &Draft<'_>, directive: &Directive) -> Option<&'static str> {
-    let loads = directive.restores && draft.group.initial_shards != 0;
+fn bootstrap_hook(context: &Context<'_>, draft: &Draft<'_>) -> Option<&'static str> {
+    let loads = context.directive.restores && draft.group.initial_shards != 0;
     let mut hooks = [hook::LOAD, hook::BOOTSTRAP]
         .into_iter()
         .skip(usize::from(!loads));
     hooks.find(|name| has_hook(context, name))
 }
 
+fn bootstrap_without_hook(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if draft.group.stage() != GroupStage::Bootstrapping || bootstrap_hook(context, draft).is_some() {
+        return Vec::new();
+    }
+    election::seed(context, draft).map_or(Vec::new(), |seed| finish_bootstrap(context, draft, seed))
+}
+
+fn join_without_hook(context: &Context<'_>, _draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    let joins = instance.has_run
+        && !instance.has_completed(hook::MEMBER_JOIN)
+        && !has_hook(context, hook::MEMBER_JOIN);
+    Vec::from_iter(
+        joins.then(|| Decision::Set(instance.id, Field::CompletedHook(hook::MEMBER_JOIN.to_owned()))),
+    )
+}
+
 /// Makes the transitions that need no hook.
-fn advance_stage(context: &Context<'_>, draft: &mut Draft<'_>, directive: &Directive) {
-    if draft.group.stage() == Stage::Bootstrapping
-        && bootstrap_hook(context, draft, directive).is_none()
-        && let Some(seed) = election::seed(context, draft)
-    {
-        finish_bootstrap(context, draft, seed);
-    }
-    if !has_hook(context, hook::MEMBER_JOIN) {
-        for id in draft.ids(|instance| instance.has_run) {
-            draft.complete_hook(id, hook::MEMBER_JOIN);
-        }
-    }
+fn advance_stage(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let directive = context.directive;
     let has_started_adding = draft.group.task.is_some();
     let keeps_data = !has_hook(context, hook::SHARD_REMOVE) || directive.abandons;
+    if injected_bug::is_enabled(InjectedBug::ShardRemovedEarly) {
+        let is_abandoned = directive.retires && keeps_data;
+        if is_abandoned && draft.group.stage() != GroupStage::Removed {
+            return vec![Decision::Group(GroupField::Stage(GroupStage::Removed))];
+        }
+    }
     let next = match (draft.group.stage(), directive.retires) {
-        (Stage::Adding, false) if !has_hook(context, hook::SHARD_ADD) => Stage::Active,
-        (Stage::Removing, false) => Stage::Adding,
-        (Stage::Bootstrapping, true) => Stage::Removed,
-        (Stage::Removing, true) if draft.group.is_being_abandoned() && directive.may_finish_removal => {
-            Stage::Removed
+        (GroupStage::Adding, false) if !has_hook(context, hook::SHARD_ADD) => GroupStage::Active,
+        (GroupStage::Removing, false) => GroupStage::Adding,
+        (GroupStage::Bootstrapping, true) => GroupStage::Removed,
+        (GroupStage::Removing, true) if draft.group.is_being_abandoned() && directive.may_finish_removal => {
+            GroupStage::Removed
         }
         // This phase makes the next pass stop the instances. `components::revival` explains what follows.
-        (Stage::Adding | Stage::Active | Stage::Removing, true) if keeps_data => {
-            draft.status.set_phase(Phase::Terminating);
-            Stage::Removing
+        (GroupStage::Adding | GroupStage::Active | GroupStage::Removing, true) if keeps_data => {
+            return vec![
+                Decision::Status(StatusField::Phase(Phase::Terminating)),
+                Decision::Group(GroupField::Stage(GroupStage::Removing)),
+            ];
         }
         // Data may be moving to it, so it finishes joining first.
-        (Stage::Adding, true) if has_started_adding => Stage::Adding,
-        (Stage::Adding | Stage::Active, true) => Stage::Removing,
-        (stage, _) => stage,
+        (GroupStage::Adding, true) if has_started_adding => return Vec::new(),
+        (GroupStage::Adding | GroupStage::Active, true) => GroupStage::Removing,
+        _ => return Vec::new(),
     };
-    if next == Stage::Removing {
-        // If the removal is reverted, the shard has to get its data back from the others.
-        draft.group.initial_shards = 0;
-    }
-    draft.group.set_stage(next);
+    vec![Decision::Group(GroupField::Stage(next))]
 }
 
 /// Why an instance must not count as ready yet, although its readiness probe succeeds.
@@ -184,8 +199,8 @@ pub(super) fn lifecycle_gate(
     draft: &Draft<'_>,
     instance: &Instance,
 ) -> Option<String> {
-    let bootstrap = bootstrap_hook(context, draft, context.directive?)
-        .filter(|_| draft.group.stage() == Stage::Bootstrapping);
+    let is_bootstrapping = context.record?.stage() == GroupStage::Bootstrapping;
+    let bootstrap = is_bootstrapping.then(|| bootstrap_hook(context, draft)).flatten();
     let join =
         Some(hook::MEMBER_JOIN).filter(|join| has_hook(context, join) && !instance.has_completed(join));
     bootstrap
@@ -233,23 +248,15 @@ fn representative(context: &Context<'_>, draft: &Draft<'_>) -> Option<u64> {
 }
 
 /// The hooks that have to run, the most urgent first.
-fn needed_hooks(
-    context: &Context<'_>,
-    draft: &Draft<'_>,
-    permits: &Permits,
-    directive: &Directive,
-) -> Vec<Needed> {
+fn needed_hooks(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Needed> {
+    let directive = context.directive;
     let mut needed = Vec::new();
     let mut need = |hook, member, runner| needed.push(Needed { hook, member, runner });
     let stage = draft.group.stage();
     let replication = &draft.group.replication;
     let representative = representative(context, draft);
     let live = |id: u64| election::live(context, draft, id).map(|_| id);
-    let elects_itself = context
-        .spec
-        .roles
-        .as_ref()
-        .is_some_and(|roles| roles.election() == Election::Instances);
+    let elects_itself = context.election() == Some(Election::Instances);
     if elects_itself && replication.phase() == RolePhase::Demoting && replication.waiting_since_ms == 0 {
         need(hook::SWITCHOVER, replication.candidate, live(replication.primary));
     }
@@ -257,8 +264,8 @@ fn needed_hooks(
         need(name, id, can_run.then_some(id));
     }
     if let Goal::Run(desired) = context.goal {
-        if stage == Stage::Bootstrapping {
-            bootstrap_hook(context, draft, directive)
+        if stage == GroupStage::Bootstrapping {
+            bootstrap_hook(context, draft)
                 .into_iter()
                 .for_each(|name| need(name, 0, election::seed(context, draft)));
         } else if has_hook(context, hook::MEMBER_JOIN) {
@@ -286,10 +293,10 @@ fn needed_hooks(
             .as_ref()
             .is_some_and(|task| task.hook == hook::SHARD_ADD);
         match stage {
-            Stage::Adding if has_hook(context, hook::SHARD_ADD) => {
+            GroupStage::Adding if has_hook(context, hook::SHARD_ADD) => {
                 need(hook::SHARD_ADD, 0, resharder.filter(|_| is_whole || is_running))
             }
-            Stage::Removing if draft.status.phase() != Phase::Terminating => {
+            GroupStage::Removing if draft.status.phase() != Phase::Terminating => {
                 need(hook::SHARD_REMOVE, 0, resharder)
             }
             _ => {}
@@ -298,7 +305,7 @@ fn needed_hooks(
         if context.root.drill.is_some()
             && has_hook(context, hook::CHECK)
             && draft.group.started
-            && stage == Stage::Active
+            && stage == GroupStage::Active
             && !finished.any(|task| task.hook == hook::CHECK)
         {
             need(hook::CHECK, 0, representative);
@@ -314,7 +321,7 @@ fn needed_hooks(
             need(hook::DUMP, 0, backup_source(context, draft).or(representative));
         }
     }
-    needed_for_removals(context, draft, permits, need);
+    needed_for_removals(context, draft, need);
     needed
 }
 
@@ -322,13 +329,12 @@ fn needed_hooks(
 fn needed_for_removals(
     context: &Context<'_>,
     draft: &Draft<'_>,
-    permits: &Permits,
     mut need: impl FnMut(&'static str, u64, Option<u64>),
 ) {
     let representative = representative(context, draft);
     let live = |id: u64| election::live(context, draft, id).map(|_| id);
     for instance in draft.instances.values() {
-        let is_cleared = permits.cleared.contains(&instance.id)
+        let is_cleared = draft.permits.cleared.contains(&instance.id)
             || !instance.state().should_run()
             || instance.state() == InstanceState::Lost;
         match pending_hook(context, draft, instance).filter(|_| is_cleared) {

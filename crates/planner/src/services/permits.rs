@@ -7,8 +7,10 @@
 use std::collections::BTreeSet;
 
 use service_machine::guard::{Gate, Tally, action};
+use service_machine::policy::Permit;
 use service_machine::{Instance, InstanceIntent, InstanceState, ServiceRecords, instance_name};
 
+use super::decision::{Decision, Field};
 use super::disruption::BROKEN_AFTER_MS;
 use super::{Context, Draft, Goal, replace, sites};
 use crate::reason::Reason;
@@ -45,6 +47,24 @@ impl Permits {
             cleared: BTreeSet::new(),
         }
     }
+
+    pub(super) fn grant(&mut self, stored: &Instance, action: &'static str) -> Permit {
+        let subject = self.gate.principal(action).to_owned();
+        self.disrupted
+            .extend((!stored.is_disrupted()).then_some(stored.id));
+        self.gate.grant(action, &subject, stored)
+    }
+
+    pub(super) fn reserve(&mut self, stored: &Instance) {
+        if !stored.is_disrupted() && self.disrupted.insert(stored.id) {
+            self.gate.reserve(stored);
+        }
+    }
+
+    pub(super) fn deny(&mut self, denial: Denial) {
+        self.denied.extend(denial.stop);
+        self.denial.get_or_insert(denial.reason);
+    }
 }
 
 /// A stop that is waiting for something outside its own group.
@@ -56,139 +76,134 @@ pub(crate) struct DeniedStop {
     pub(crate) retry_ms: Option<u64>,
 }
 
-/// Counts the instances that this pass has found unavailable against the budgets.
-pub(super) fn count_new_failures(context: &Context<'_>, draft: &Draft<'_>, permits: &mut Permits) {
-    if !permits.gate.requires_permits() {
-        return;
+/// The guard's refusal of a stop.
+pub(super) struct Denial {
+    reason: Reason,
+    /// `None` unless it waits for something outside its group.
+    stop: Option<DeniedStop>,
+}
+
+/// What the guard says about a stop.
+pub(super) enum Permission {
+    Unneeded,
+    /// A permit for this instance and action can be taken.
+    Available(u64, &'static str),
+    /// The instance has changed in this pass, so the next one decides from the committed record.
+    Deferred,
+    Denied(Denial),
+}
+
+impl Permission {
+    pub(super) fn is_given(&self) -> bool {
+        matches!(self, Permission::Unneeded | Permission::Available(..))
     }
-    for stored in &context.input.records.instances {
-        if stored.holds_ordinal() && draft.instances[&stored.id].state() != InstanceState::Ready {
-            reserve(context, permits, stored.id);
+
+    /// Takes the permit, or says in the status why there is none.
+    pub(super) fn decision(self) -> Option<Decision> {
+        match self {
+            Permission::Unneeded | Permission::Deferred => None,
+            Permission::Available(id, action) => Some(Decision::Grant(id, action)),
+            Permission::Denied(denial) => Some(Decision::Deny(denial)),
         }
     }
+
+    /// Takes the permit and makes the `decisions` that need it, or says why there is none.
+    pub(super) fn then(self, decisions: impl IntoIterator<Item = Decision>) -> Vec<Decision> {
+        let permitted = self.is_given().then_some(decisions).into_iter().flatten();
+        self.decision().into_iter().chain(permitted).collect()
+    }
+}
+
+/// Counts the instances that this pass has found unavailable against the budgets.
+pub(super) fn count_new_failures(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if !draft.permits.gate.requires_permits() {
+        return Vec::new();
+    }
+    let has_failed = |stored: &&&Instance| {
+        stored.holds_ordinal() && draft.instances[&stored.id].state() != InstanceState::Ready
+    };
+    let failed = context.stored.iter().filter(has_failed);
+    failed.map(|stored| Decision::Reserve(stored.id)).collect()
 }
 
 /// Marks the instances that must count against the budgets although their states do not say so. `apply` knows neither
 /// which sites are cut off, nor that a new version without a probe may be about to exit.
-pub(super) fn mark_budget_use(context: &Context<'_>, draft: &mut Draft<'_>, permits: &Permits) {
+pub(super) fn mark_budget_use(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     let mut marked = BTreeSet::new();
-    if permits.gate.requires_permits() && matches!(context.goal, Goal::Run(_)) {
-        marked.extend(
-            sites::awaited_instances(context, draft)
-                .into_values()
-                .map(|lost| lost.id),
-        );
+    if draft.permits.gate.requires_permits() && context.is_running() {
+        let awaited = sites::awaited_instances(context, draft).into_values();
+        marked.extend(awaited.map(|lost| lost.id));
         // Without components, `replace` itself waits for them.
         if context.is_shard() && draft.status.rollout.is_some() && draft.status.last_good != 0 {
             marked.extend(replace::unsettled(context, draft));
         }
     }
-    for instance in draft.instances.values_mut() {
-        instance.uses_budget = marked.contains(&instance.id);
-    }
+    let changed = draft.ids(|instance| instance.uses_budget != marked.contains(&instance.id));
+    let mark = |id: u64| Decision::Set(id, Field::UsesBudget(marked.contains(&id)));
+    changed.into_iter().map(mark).collect()
 }
 
-/// Counts an instance as disrupted for the rest of this pass.
-pub(super) fn reserve(context: &Context<'_>, permits: &mut Permits, id: u64) {
-    let stored = context.input.records.instance(id);
-    if let Some(stored) = stored.filter(|stored| !stored.is_disrupted() && permits.disrupted.insert(id)) {
-        permits.gate.reserve(stored);
-    }
-}
-
-/// Returns whether the instance may be disrupted, and records its permit if it needs one.
-pub(super) fn take_permit(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    permits: &mut Permits,
-    id: u64,
-    action: &'static str,
-) -> bool {
-    if !needs_permit(context, draft, permits, id) {
-        return true;
-    }
-    let Some(stored) = context
-        .input
-        .records
-        .instance(id)
-        .filter(|_| would_permit(context, draft, permits, id, action))
-    else {
-        return false;
-    };
-    let subject = permits.gate.principal(action).to_owned();
-    let permit = permits.gate.grant(action, &subject, stored);
-    permits.disrupted.extend((!stored.is_disrupted()).then_some(id));
-    draft.edit(id, |instance| instance.permit = Some(permit));
-    true
-}
-
-/// Whether [`take_permit`] would succeed. If not, the status says why.
-pub(super) fn would_permit(
+/// Asks the guard whether an instance may be disrupted for `action`.
+pub(super) fn ask(
     context: &Context<'_>,
     draft: &Draft<'_>,
-    permits: &mut Permits,
-    id: u64,
+    instance: &Instance,
     action: &'static str,
-) -> bool {
-    if !needs_permit(context, draft, permits, id) {
-        return true;
+) -> Permission {
+    let Permits { gate, disrupted, .. } = &draft.permits;
+    let id = instance.id;
+    if !needs_permit(context, draft, instance) {
+        return Permission::Unneeded;
     }
-    let stored = context.input.records.instance(id);
-    // What has changed in this pass is decided in the next one, from the committed record.
-    let Some(stored) = stored.filter(|_| !draft.has_transitioned(id) && !permits.disrupted.contains(&id))
-    else {
-        return false;
+    let has_changed = draft.has_transitioned(id) || disrupted.contains(&id);
+    let (Some(stored), false) = (context.input.records.instance(id), has_changed) else {
+        return Permission::Deferred;
     };
-    let shard = (context.directive.is_some() && context.goal != Goal::Delete).then(|| {
-        let mut tally = Tally::of(&context.input.records.instances);
-        tally.disrupted += permits.disrupted.len() as u32;
+    let shard = (context.is_shard() && context.goal != Goal::Delete).then(|| {
+        let mut tally = Tally::of(context.stored.iter().copied());
+        tally.disrupted += disrupted.len() as u32;
         tally
     });
-    let subject = permits.gate.principal(action);
-    let Some(denial) = permits.gate.permit(action, subject, stored, shard).denial else {
-        return true;
+    let subject = gate.principal(action);
+    let Some(denial) = gate.permit(action, subject, stored, shard).denial else {
+        return Permission::Available(id, action);
     };
     let retry_ms = denial.retry_ms().filter(|retry_ms| *retry_ms != 0);
-    match (context.directive, retry_ms) {
-        (None, Some(retry_ms)) => draft.wake(context.input.now_ms.saturating_add(retry_ms)),
-        (None, None) => {}
-        // The group is planned again anyway when its own instances change.
-        _ if permits
-            .gate
-            .permit(action, subject, stored, None)
-            .denial
-            .is_none() => {}
-        _ => permits.denied.push(DeniedStop {
+    if !context.is_shard()
+        && let Some(retry_ms) = retry_ms
+    {
+        draft.wake(context.input.now_ms.saturating_add(retry_ms));
+    }
+    // The group is planned again anyway when its own instances change.
+    let waits_for_others = context.is_shard() && gate.permit(action, subject, stored, None).denial.is_some();
+    Permission::Denied(Denial {
+        reason: Reason::Permit {
+            subject: instance_name(stored),
+            rule: denial.summary(),
+        },
+        stop: waits_for_others.then_some(DeniedStop {
             instance: id,
             action,
             retry_ms,
         }),
-    }
-    permits.denial.get_or_insert_with(|| Reason::Permit {
-        subject: instance_name(stored),
-        rule: denial.summary(),
-    });
-    false
+    })
 }
 
 /// A member with a full copy needs a permit even while it is briefly not ready, as it is after a switchover.
-fn needs_permit(context: &Context<'_>, draft: &Draft<'_>, permits: &Permits, id: u64) -> bool {
-    let instance = &draft.instances[&id];
-    if !permits.gate.requires_permits() || instance.has_permit() {
+fn needs_permit(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
+    if !draft.permits.gate.requires_permits() || instance.has_permit() {
         return false;
     }
-    let has_copy = draft
-        .group
-        .replication
-        .member(id)
-        .is_some_and(|member| member.in_sync);
-    match (instance.state(), instance.since_ms) {
-        (InstanceState::NotReady, since_ms) => has_copy && !draft.has_elapsed(since_ms, BROKEN_AFTER_MS),
+    let member = draft.group.replication.member(instance.id);
+    match instance.state() {
+        InstanceState::NotReady => {
+            member.is_some_and(|member| member.in_sync)
+                && !draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)
+        }
         // The idle side of a blue-green update serves nothing.
-        (InstanceState::Ready, _) => {
-            let all = context.input.records;
-            all.instance(id)
-                .is_none_or(|stored| all.service.status.routes_to(stored))
+        InstanceState::Ready => {
+            let stored = context.input.records.instance(instance.id);
+            stored.is_none_or(|stored| context.stored_status().routes_to(stored))
         }
         _ => false,
     }
@@ -196,7 +211,7 @@ fn needs_permit(context: &Context<'_>, draft: &Draft<'_>, permits: &Permits, id:
 
 /// Why the planner stops an instance that has no permit yet.
 pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'static str {
-    let service = &context.input.records.service;
+    let directive = context.directive;
     let is_draining = context
         .input
         .hosts
@@ -212,10 +227,10 @@ pub(super) fn stop_action(context: &Context<'_>, instance: &Instance) -> &'stati
         }
         _ if context.goal == Goal::Delete || instance.removed_permanently => action::SCALE,
         InstanceIntent::Offline => action::PAUSE,
-        _ if instance.version != service.version && is_rollback => action::ROLLBACK,
-        _ if instance.version != service.version => action::UPDATE,
+        _ if instance.version != directive.version && is_rollback => action::ROLLBACK,
+        _ if instance.version != directive.version => action::UPDATE,
         InstanceIntent::Same => action::RESTART,
-        InstanceIntent::Gone if instance.restarts != service.restarts => action::RESTART,
+        InstanceIntent::Gone if instance.restarts != directive.restarts => action::RESTART,
         InstanceIntent::Gone if is_draining => action::DRAIN,
         InstanceIntent::Gone => action::SCALE,
     }

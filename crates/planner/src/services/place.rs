@@ -13,11 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::{Cause, HostFailure, Instance, InstanceIntent, InstanceState, truncate_text};
 
+use super::decision::{Decision, Field};
 use super::eligibility::{Constraints, Reserved};
 use super::rank::Rank;
 use super::shortlist::Suitability;
 use super::{
-    Context, Draft, Goal, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, election,
+    Context, Draft, HOST_LIMIT_RECHECK_MS, InFlightCounts, ObservedHost, ProcessStatus, election,
     eligibility, exposure, rank, unknown, volumes,
 };
 
@@ -41,47 +42,40 @@ enum HostChoice {
     Nowhere(String),
 }
 
-/// What is spoken for on the hosts, updated as instances are placed during a pass.
+/// What is spoken for on the hosts, with the instances that this pass has placed.
 struct HostCapacity {
     /// By host.
     reserved: BTreeMap<u64, Reserved>,
     starting: InFlightCounts,
 }
 
-pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
-    if !matches!(context.goal, Goal::Run(_)) || context.holds.defers_starts {
-        return;
-    }
-    let waiting: Vec<(u64, u64)> = draft
-        .instances
-        .values()
-        .filter(|instance| {
-            instance.state() == InstanceState::Pending && instance.intent() == InstanceIntent::Same
-        })
-        .filter(|instance| !draft.has_transitioned(instance.id))
-        .map(|instance| (instance.id, instance.start_ms))
-        .collect();
-    if waiting.is_empty() {
-        return;
+/// Starts the first instance that can start, and says for those before it why they wait.
+pub(super) fn place_next(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let mut decisions = Vec::new();
+    let is_waiting = |instance: &&Instance| {
+        instance.state() == InstanceState::Pending
+            && (instance.intent() == InstanceIntent::Same
+                || election::has_to_resume(context, draft, instance))
+            && !draft.has_transitioned(instance.id)
+    };
+    let mut waiting = draft.instances.values().filter(is_waiting).peekable();
+    if !context.is_running() || context.holds.defers_starts || waiting.peek().is_none() {
+        return decisions;
     }
     let root = context.root;
-    let mut capacity = host_capacity(context, draft);
+    let capacity = host_capacity(context, draft);
+    if capacity.starting.in_service >= context.limits.starting {
+        return decisions;
+    }
     // Other services release ports, devices and room in a site without notifying this one.
-    let polls = context.directive.is_some()
+    let polls = context.is_shard()
         || !context.spec.launch.devices.is_empty()
         || context.spec.launch.ports.iter().any(|port| port.port != 0)
         || !context.spec.placement.separate_from.is_empty()
         || context.input.hosts.roster().has_sites();
     // Why a new instance found no host, by its version and site. That holds for the next one too.
     let mut failed: BTreeMap<(u64, Option<String>), HostChoice> = BTreeMap::new();
-    for (id, start_ms) in waiting {
-        if capacity.starting.in_service >= context.limits.starting {
-            break;
-        }
-        if !draft.has_elapsed(start_ms, 0) {
-            continue;
-        }
-        let instance = &draft.instances[&id];
+    for instance in waiting.filter(|instance| draft.has_elapsed(instance.start_ms, 0)) {
         let site = root
             .site_of_ordinal(instance.ordinal)
             .or(exposure::bound_site(context, instance));
@@ -104,27 +98,28 @@ pub(super) fn place(context: &Context<'_>, draft: &mut Draft<'_>) {
         });
         let is_unplaceable = matches!(choice, HostChoice::Nowhere(_));
         match choice {
-            HostChoice::On(host, reason) => start(context, draft, id, host, reason, &mut capacity),
+            HostChoice::On(host, reason) => {
+                decisions.extend(start(context, instance, host, reason));
+                break;
+            }
             HostChoice::Later => draft.wake(context.input.now_ms.saturating_add(HOST_LIMIT_RECHECK_MS)),
             HostChoice::Waits(reason) | HostChoice::Nowhere(reason) => {
-                draft.edit(id, |waiting| {
-                    waiting.text = reason;
-                    waiting.unplaceable = is_unplaceable;
-                });
+                if instance.text != truncate_text(&reason) || instance.unplaceable != is_unplaceable {
+                    decisions.push(Decision::Set(instance.id, Field::Text(reason)));
+                    decisions.push(Decision::Set(instance.id, Field::Unplaceable(is_unplaceable)));
+                }
                 if polls {
                     draft.wake(context.input.now_ms.saturating_add(5 * HOST_LIMIT_RECHECK_MS));
                 }
             }
         }
     }
+    decisions
 }
 
 /// Returns what an instance has to wait for before it starts, on any host.
 fn start_blocker(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<String> {
-    if let Some(component) = context
-        .directive
-        .and_then(|directive| directive.waits_for.as_ref())
-    {
+    if let Some(component) = &context.directive.waits_for {
         return Some(format!("waiting for component {component}"));
     }
     let is_predecessor = |other: &Instance| {
@@ -175,19 +170,26 @@ fn host_capacity(context: &Context<'_>, draft: &Draft<'_>) -> HostCapacity {
                 InstanceState::Provisioning | InstanceState::Starting
             )
     };
-    let starting = draft.instances.values().filter(being_started);
+    let earlier = draft
+        .instances
+        .values()
+        .filter(|instance| !draft.started.contains(&instance.id));
+    let mut starting = InFlightCounts::new(earlier.clone().filter(being_started), |host| host.starting);
     let mut reserved: BTreeMap<u64, Reserved> = BTreeMap::new();
-    let is_launching = |instance: &&Instance| instance.state() == InstanceState::Provisioning;
-    for instance in draft.instances.values().filter(is_launching) {
+    for instance in earlier.filter(|instance| instance.state() == InstanceState::Provisioning) {
         reserved
             .entry(instance.host)
             .or_default()
             .add_exclusive(&context.launch_of(instance));
     }
-    HostCapacity {
-        reserved,
-        starting: InFlightCounts::new(starting, |host| host.starting),
+    for instance in draft.started.iter().map(|id| &draft.instances[id]) {
+        starting.add(instance.host);
+        reserved
+            .entry(instance.host)
+            .or_default()
+            .add(&context.launch_of(instance));
     }
+    HostCapacity { reserved, starting }
 }
 
 fn is_below_start_limit(
@@ -357,63 +359,41 @@ fn choose_host(
     }
 }
 
-fn start(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    id: u64,
-    host: u64,
-    reason: Option<String>,
-    capacity: &mut HostCapacity,
-) {
-    let spread_by = &context.spec.placement.spread_by;
+fn start(context: &Context<'_>, instance: &Instance, host: u64, reason: Option<String>) -> Vec<Decision> {
+    let id = instance.id;
     let observed = &context.input.hosts[&host];
-    let zone = observed
-        .labels
-        .get(if spread_by.is_empty() { "zone" } else { spread_by });
-    if let Some(moved) = draft
-        .instances
-        .get(&id)
-        .filter(|instance| instance.host != host)
-        .cloned()
-    {
-        volumes::leave_volume(context, draft, &moved);
+    let mut decisions = exposure::check_site(context, instance, observed.site_name());
+    let mut fields = Vec::new();
+    let has_moved = instance.host != host;
+    if has_moved {
+        decisions.extend(volumes::leave_volume(context, instance));
+        fields.push(Field::Host(host));
     }
-    exposure::check_site(context, draft, id, observed.site_name());
-    let Some(instance) = draft.instances.get_mut(&id) else {
-        return;
-    };
-    let launch = context.launch_of(instance);
-    if instance.host != host {
-        // On a new host the instance has different ports and no data.
-        instance.addresses.clear();
-        instance.has_run = false;
-        instance.volume = 0;
-        instance.moving = false;
-        instance.completed_hooks.clear();
-        instance.node.clear();
-    }
-    instance.host = host;
     // A Pod's zone is that of its node, which the agent reports.
-    if instance.node.is_empty() {
-        instance.zone = zone.cloned().unwrap_or_default();
+    if has_moved || instance.node.is_empty() {
+        let spread_by = &context.spec.placement.spread_by;
+        let zone = observed
+            .labels
+            .get(if spread_by.is_empty() { "zone" } else { spread_by });
+        fields.push(Field::Zone(zone.cloned().unwrap_or_default()));
     }
-    instance.site = observed.site_name().to_owned();
-    instance.destination = 0;
-    if let Some(reason) = reason {
-        instance.placement_reason = truncate_text(&reason);
-    }
+    fields.extend([
+        Field::Site(observed.site_name().to_owned()),
+        Field::Destination(0),
+        Field::WasReady(false),
+    ]);
+    fields.extend(reason.map(Field::PlacementReason));
+    decisions.extend(fields.into_iter().map(|field| Decision::Set(id, field)));
     let reported = context
         .input
         .reports
         .get(&id)
-        .map_or(0, |reported| reported.incarnation);
-    instance.was_ready = false;
-    draft.transition(id, InstanceState::Provisioning, Cause::None, "");
-    draft.edit(id, |started| {
-        started.incarnation = started.incarnation.max(reported) + 1
+        .map_or(0, |report| report.incarnation);
+    decisions.push(Decision::Start {
+        id,
+        incarnation: instance.incarnation.max(reported) + 1,
     });
-    capacity.starting.add(host);
-    capacity.reserved.entry(host).or_default().add(&launch);
+    decisions
 }
 
 /// Whether an earlier pass found no host for a new instance, or made it wait.

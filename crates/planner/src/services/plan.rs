@@ -1,6 +1,7 @@
 //! The limits within which a service is planned, and the result of a pass.
 
 use service_machine::change::PlanUpdate;
+use service_machine::safety::Hazard;
 use service_machine::{Change, GroupStep, Reconcile, ServiceRecords, Step, Volume, VolumeId};
 
 use super::permits::DeniedStop;
@@ -54,6 +55,8 @@ pub struct ServicePlan {
     pub starts_backup: bool,
     /// The backup operation whose parts have all been uploaded, and that is waiting for its manifest.
     pub finished_backup: Option<u64>,
+    /// What the stages would have endangered. Their groups have been planned again without voluntary changes.
+    pub hazards: Vec<Hazard>,
     /// In the plan of a group, the stops for which the guard has no permit.
     pub(crate) denied: Vec<DeniedStop>,
 }

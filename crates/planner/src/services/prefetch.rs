@@ -1,15 +1,21 @@
 //! Has a host download the target's artifacts and image before a working instance is stopped for an update in place, so that a
 //! slow download is no outage, and a wrong URL, checksum, tag or driver option costs no instance.
 
-use service_machine::{InstanceState, ReasonKind, instance_name};
+use service_machine::{Instance, InstanceState, ReasonKind, instance_name};
 
+use super::decision::{Decision, Field, StatusField};
 use super::{Context, Draft};
 use crate::reason::Reason;
 
-/// Returns whether the instance has nothing to wait for before it is stopped. Otherwise requests the download.
-pub(super) fn has_artifacts(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) -> bool {
-    let instance = &draft.instances[&id];
-    let version = context.input.records.service.version;
+/// Whether an instance's host has what the target needs.
+pub(super) enum Artifacts {
+    Present,
+    /// With the decisions that request them, or report their failure.
+    Awaited(Vec<Decision>),
+}
+
+pub(super) fn artifacts(context: &Context<'_>, instance: &Instance) -> Artifacts {
+    let version = context.directive.version;
     let own = context.launch_of(instance);
     let host = context.input.hosts.get(&instance.host);
     let mut needed = context.spec.launch.artifacts.iter();
@@ -18,37 +24,33 @@ pub(super) fn has_artifacts(context: &Context<'_>, draft: &mut Draft<'_>, id: u6
         || (has_container && needed.all(|artifact| own.artifacts.contains(artifact)))
         || host.is_none_or(|host| host.is_kubernetes())
     {
-        return true;
+        return Artifacts::Present;
     }
-    let name = instance_name(instance);
+    let request = Decision::Set(instance.id, Field::PrefetchVersion(version));
     let report = context
         .input
         .reports
-        .get(&id)
+        .get(&instance.id)
         .and_then(|report| report.prefetch.as_ref());
-    draft.edit(id, |instance| instance.prefetch_version = version);
-    let Some(report) = report.filter(|report| report.version == version) else {
-        return false;
-    };
-    if report.failures > 0 {
-        if let Some(rollout) = &mut draft.status.rollout {
-            rollout.failures = rollout.failures.max(report.failures);
-        }
-        draft.blocked.get_or_insert(Reason::Instance {
-            name,
-            kind: ReasonKind::InstanceUnready,
-            text: format!("not updated: {}", report.error),
-        });
+    match report.filter(|report| report.version == version) {
+        None => Artifacts::Awaited(vec![request]),
+        Some(report) if report.failures == 0 => Artifacts::Present,
+        Some(report) => Artifacts::Awaited(vec![
+            request,
+            Decision::Status(StatusField::RolloutFailures(report.failures)),
+            Decision::Wait(Reason::Instance {
+                name: instance_name(instance),
+                kind: ReasonKind::InstanceUnready,
+                text: format!("not updated: {}", report.error),
+            }),
+        ]),
     }
-    report.failures == 0
 }
 
-/// Withdraws the requests of instances that have the version by now, or no longer need it.
-pub(super) fn end_finished(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let desired = context.input.records.service.version;
-    for instance in draft.instances.values_mut() {
-        if instance.prefetch_version != desired || instance.version == desired {
-            instance.prefetch_version = 0;
-        }
-    }
+/// Withdraws the request of an instance that has the version by now, or no longer needs it.
+pub(super) fn end_finished(context: &Context<'_>, _draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    let desired = context.directive.version;
+    let has_ended = instance.prefetch_version != 0
+        && (instance.prefetch_version != desired || instance.version == desired);
+    Vec::from_iter(has_ended.then_some(Decision::Set(instance.id, Field::PrefetchVersion(0))))
 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::workload::PRIMARY;
-use service_machine::{Desired, Instance, InstanceIntent, InstanceState, instance_name};
+use service_machine::{Desired, Instance, InstanceIntent, InstanceState, instance_name, safety};
 
 use super::eligibility::Reserved;
 use super::explain::PlacedService;
@@ -160,7 +160,14 @@ impl Projection {
         if is_changing || !is_steady || instance.moving {
             return Err("some instances are not ready, or their service is changing");
         }
-        if instance.has_only_copy(spec, &all.instances) {
+        if safety::last_copy(
+            instance,
+            spec,
+            all.groups.get(&instance.group_id()),
+            &all.instances,
+        )
+        .is_some()
+        {
             return Err("some instances have the only copy of their data");
         }
         self.searches += 1;

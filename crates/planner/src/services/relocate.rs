@@ -4,11 +4,15 @@
 //! An instance never moves. It is replaced, and stops once its replacement is ready.
 
 use service_machine::guard::action;
+use service_machine::safety::{self, Hazard};
 use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 
+use super::decision::{Decision, Field};
+use super::draft::Stage;
 use super::eligibility::Reserved;
 use super::place::is_unplaceable;
-use super::{Context, Draft, ObservedHost, Permits, eligibility, permits, replace, sites};
+use super::{Context, Draft, ObservedHost, eligibility, permits, replace, sites, turn};
+use crate::operation::Operation;
 use crate::reason::Reason;
 
 /// Delay before instances return to a host that has failed once. It doubles with each further failure.
@@ -46,165 +50,169 @@ pub(super) fn prefers_preemptible(context: &Context<'_>, draft: &Draft<'_>) -> b
     policy.is_some_and(|policy| draft.holders().filter(is_regular).count() >= policy.min_regular as usize)
 }
 
-pub(super) fn relocate(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
-    if context.is_in_maintenance() {
-        return;
-    }
-    if context.spec.volume.is_some() {
-        replace_unreachable(context, draft);
-        move_stateful(context, draft, permits);
-    } else {
-        balance_preemptible(context, draft, desired);
-        move_stateless(context, draft, desired);
-    }
-    sites::release_bound_instances(context, draft);
+pub(super) const RELOCATE: &[Stage] = &[
+    Stage::Once(end_unless_movable),
+    Stage::Each(replace_unreachable),
+    Stage::Once(move_stateful),
+    Stage::Once(balance_preemptible),
+    Stage::Once(move_stateless),
+    Stage::Once(sites::release_bound_instances),
+];
+
+fn end_unless_movable(context: &Context<'_>, _draft: &Draft<'_>) -> Vec<Decision> {
+    Vec::from_iter((!context.is_running() || context.is_in_maintenance()).then_some(Decision::EndSection))
 }
 
-fn may_have_only_copy(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
-    instance.has_only_copy(context.spec, draft.instances.values())
-        || (instance.has_pinned_data() && draft.group.lacks_primary(context.spec))
+fn removal_hazard(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<Hazard> {
+    safety::last_copy(
+        instance,
+        context.spec,
+        Some(&draft.group),
+        draft.instances.values(),
+    )
 }
 
-/// Replaces stateful instances whose host has been unreachable for `replace_after` or was removed, if a peer has the data.
-fn replace_unreachable(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let after_ms = context
-        .spec
-        .volume
-        .as_ref()
-        .map_or(0, |policy| policy.replace_after_ms);
+/// Replaces a stateful instance whose host has been unreachable for `replace_after` or was removed, if a peer has the data.
+fn replace_unreachable(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    let (Some(policy), Some(since_ms)) = (&context.spec.volume, instance.unreachable_since()) else {
+        return Vec::new();
+    };
     // A primary that is out of touch may come back with less data than the replicas have.
     let primary = draft.instances.get(&draft.group.replication.primary);
     let has_source = primary.is_none_or(|primary| context.is_reachable(primary.host));
-    for id in draft.ids(|instance| instance.holds_ordinal() && instance.unreachable_since().is_some()) {
-        let instance = draft.instances[&id].clone();
-        let never_ran = !instance.has_pinned_data() && instance.state() == InstanceState::Lost;
-        let may_replace = instance.intent() == InstanceIntent::Same
-            && draft.group.replication.primary != id
-            && (has_source || never_ran)
-            && !may_have_only_copy(context, draft, &instance);
-        let host = context.input.hosts.get(&instance.host);
-        let is_removed = host.is_none() && instance.state() == InstanceState::Lost;
-        let is_due =
-            after_ms != 0 && (is_removed || draft.has_elapsed(instance.unreachable_since_ms, after_ms));
-        if may_replace && (never_ran || is_due) {
-            match host.filter(|host| host.is_cut_off()) {
-                Some(host) => sites::wait_for_site(context, draft, host),
-                None => draft.edit(id, |lost| lost.set_intent(InstanceIntent::Gone)),
-            }
-        }
+    let never_ran = !instance.has_pinned_data() && instance.state() == InstanceState::Lost;
+    let may_replace = instance.holds_ordinal()
+        && instance.intent() == InstanceIntent::Same
+        && draft.group.replication.primary != instance.id
+        && (has_source || never_ran)
+        && removal_hazard(context, draft, instance).is_none();
+    let host = context.input.hosts.get(&instance.host);
+    let is_removed = host.is_none() && instance.state() == InstanceState::Lost;
+    let is_due =
+        policy.replace_after_ms != 0 && (is_removed || draft.has_elapsed(since_ms, policy.replace_after_ms));
+    match host {
+        _ if !may_replace || !(never_ran || is_due) => Vec::new(),
+        Some(host) if host.is_cut_off() => vec![sites::wait_for_site(context, draft, host)],
+        _ => vec![Decision::Set(instance.id, Field::Intent(InstanceIntent::Gone))],
     }
+}
+
+/// Whether a drain or a rebalance asks for a stateful instance's move.
+pub(super) fn is_due(context: &Context<'_>, instance: &Instance) -> bool {
+    let has_reason = is_on_draining_host(context, instance) || context.planned_move(instance.id).is_some();
+    instance.intent() == InstanceIntent::Same && has_reason && context.may_move(instance)
 }
 
 /// Replaces one stateful instance at a time, for a drain or a rebalance, and the primary last.
-fn move_stateful(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
+fn move_stateful(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     let is_leaving = |instance: &Instance| {
         instance.intent() == InstanceIntent::Gone && instance.state() != InstanceState::Lost
     };
-    let is_due = |instance: &&Instance| {
-        let has_reason =
-            is_on_draining_host(context, instance) || context.planned_move(instance.id).is_some();
-        instance.intent() == InstanceIntent::Same && has_reason && context.may_move(instance)
-    };
-    let due = draft.holders().filter(is_due);
-    let next = due.min_by_key(|instance| instance.id == draft.group.replication.primary);
-    let Some(instance) = next.cloned() else {
-        return;
+    let due = draft
+        .holders()
+        .filter(|instance| context.spec.volume.is_some() && is_due(context, instance));
+    let Some(instance) = due.min_by_key(|instance| instance.id == draft.group.replication.primary) else {
+        return Vec::new();
     };
     if !replace::is_resting(context, draft) || draft.instances.values().any(is_leaving) {
-        return;
+        return Vec::new();
     }
-    let destination = context
-        .planned_move(instance.id)
-        .filter(|_| !is_on_draining_host(context, &instance));
-    let is_draining = destination.is_none();
-    let action = if is_draining {
-        action::DRAIN
+    let is_draining = is_on_draining_host(context, instance);
+    let (action, destination) = if is_draining {
+        (action::DRAIN, None)
     } else {
-        action::REBALANCE
+        (action::REBALANCE, context.planned_move(instance.id))
     };
-    let name = instance_name(&instance);
-    if instance.has_only_copy(context.spec, draft.instances.values()) {
-        draft.blocked = Some(Reason::OnlyCopy {
-            instance: name,
-            is_draining,
-        });
-    } else if may_have_only_copy(context, draft, &instance) {
-        draft.blocked.get_or_insert(Reason::MoveNeedsPrimary {
-            instance: name,
-            is_draining,
-        });
-    } else if !has_host_for(context, draft, &instance, |id, _| {
+    if let Some(hazard) = removal_hazard(context, draft, instance) {
+        let instance = instance_name(instance);
+        return vec![Decision::Wait(match hazard {
+            Hazard::LastWrites(_) => Reason::MoveNeedsPrimary {
+                instance,
+                is_draining,
+            },
+            _ => Reason::OnlyCopy {
+                instance,
+                is_draining,
+            },
+        })];
+    }
+    if !has_host_for(context, draft, instance, |id, _| {
         destination.is_none_or(|chosen| chosen == id)
     }) {
-        wait_for_host(context, draft, &instance, destination);
-    } else if permits::take_permit(context, draft, permits, instance.id, action) {
-        draft.edit(instance.id, |moved| {
-            moved.set_intent(InstanceIntent::Gone);
-            moved.destination = destination.unwrap_or(0);
-        });
+        return vec![wait_for_host(context, draft, instance, destination)];
     }
+    if !turn::may_begin(context, draft, Operation::Move, instance) {
+        return Vec::new();
+    }
+    permits::ask(context, draft, instance, action).then([
+        Decision::Set(instance.id, Field::Intent(InstanceIntent::Gone)),
+        Decision::Set(instance.id, Field::Destination(destination.unwrap_or(0))),
+    ])
 }
 
 /// Marks the next stateless instance of a rebalance as moving, once the previous one has been replaced.
-fn move_stateless(context: &Context<'_>, draft: &mut Draft<'_>, desired: usize) {
-    let online = |instance: &&Instance| instance.intent() == InstanceIntent::Same;
-    let next = draft.holders().filter(online).find_map(|instance| {
-        let destination = context
-            .planned_move(instance.id)
-            .filter(|_| context.may_move(instance))?;
-        Some((instance.clone(), destination))
-    });
-    let Some((instance, destination)) = next else {
-        return;
+fn move_stateless(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let is_movable = |instance: &&Instance| {
+        context.spec.volume.is_none()
+            && instance.intent() == InstanceIntent::Same
+            && context.may_move(instance)
+    };
+    let mut movable = draft.holders().filter(is_movable);
+    let Some((instance, destination)) = movable.find_map(|one| Some((one, context.planned_move(one.id)?)))
+    else {
+        return Vec::new();
     };
     let is_busy = |other: &Instance| is_leaving_host(context, other) || is_unplaceable(other);
-    if draft.status.rollout.is_some() || draft.holders().count() > desired || draft.holders().any(is_busy) {
-        return;
+    if draft.status.rollout.is_some()
+        || Some(draft.holders().count()) > context.desired()
+        || draft.holders().any(is_busy)
+    {
+        return Vec::new();
     }
-    if has_host_for(context, draft, &instance, |id, _| id == destination) {
-        draft.edit(instance.id, |moved| {
-            moved.moving = true;
-            moved.destination = destination;
-        })
-    } else {
-        wait_for_host(context, draft, &instance, Some(destination))
+    if !has_host_for(context, draft, instance, |id, _| id == destination) {
+        return vec![wait_for_host(context, draft, instance, Some(destination))];
     }
+    vec![
+        Decision::Set(instance.id, Field::Moving(true)),
+        Decision::Set(instance.id, Field::Destination(destination)),
+    ]
 }
 
 fn wait_for_host(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
+    draft: &Draft<'_>,
     instance: &Instance,
     destination: Option<u64>,
-) {
+) -> Decision {
+    draft.wake(context.input.now_ms.saturating_add(RETURN_DELAY_MS));
     let instance = instance_name(instance);
-    draft.blocked = Some(match destination {
+    Decision::Wait(match destination {
         Some(destination) => Reason::UnsuitableDestination {
             instance,
             destination: context.host_name(destination),
         },
         None => Reason::NoHostForDrain { instance },
-    });
-    draft.wake(context.input.now_ms.saturating_add(RETURN_DELAY_MS));
+    })
 }
 
-/// Marks one instance as moving if the service has too many or too few on regular hosts.
-fn balance_preemptible(context: &Context<'_>, draft: &mut Draft<'_>, desired: usize) {
+/// Marks one stateless instance as moving if the service has too many or too few on regular hosts.
+fn balance_preemptible(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if context.spec.volume.is_some() {
+        return Vec::new();
+    }
     if draft.holders().any(is_unplaceable) {
-        return draft
-            .instances
-            .values_mut()
-            .for_each(|instance| instance.moving = false);
+        let moving = draft.ids(|instance| instance.moving).into_iter();
+        return moving.map(|id| Decision::Set(id, Field::Moving(false))).collect();
     }
     let is_settled = |instance: &Instance| {
         !is_leaving_host(context, instance)
             && (instance.state() == InstanceState::Ready || instance.intent() == InstanceIntent::Offline)
     };
     if draft.status.rollout.is_some()
-        || draft.holders().count() != desired
+        || Some(draft.holders().count()) != context.desired()
         || !draft.holders().all(is_settled)
     {
-        return;
+        return Vec::new();
     }
     let ready = draft
         .holders()
@@ -220,17 +228,17 @@ fn balance_preemptible(context: &Context<'_>, draft: &mut Draft<'_>, desired: us
     let to_preemptible = regular > target;
     let misplaced = ready
         .filter(|instance| regular != target && is_on_preemptible_host(context, instance) != to_preemptible);
-    let Some(instance) = misplaced.max_by_key(|instance| instance.ordinal).cloned() else {
-        return;
+    let Some(instance) = misplaced.max_by_key(|instance| instance.ordinal) else {
+        return Vec::new();
     };
     let is_better = |id: u64, host: &ObservedHost| {
         host.is_preemptible() == to_preemptible && !has_failed_recently(context, draft, id)
     };
-    if has_host_for(context, draft, &instance, is_better) {
-        draft.edit(instance.id, |instance| instance.moving = true)
-    } else {
-        draft.wake(context.input.now_ms.saturating_add(RETURN_DELAY_MS / 2))
+    if has_host_for(context, draft, instance, is_better) {
+        return vec![Decision::Set(instance.id, Field::Moving(true))];
     }
+    draft.wake(context.input.now_ms.saturating_add(RETURN_DELAY_MS / 2));
+    Vec::new()
 }
 
 fn has_failed_recently(context: &Context<'_>, draft: &Draft<'_>, host: u64) -> bool {

@@ -7,81 +7,97 @@
 //! - An instance whose process can stay is given its new files and hooks by [`reload`].
 //!
 //! Instances that are awaited in a site that is cut off count as neither desired nor unavailable, so the other sites are
-//! updated meanwhile. [`crate::rollout`] begins and ends the rollout of the service. A group of a component also has one of
+//! updated without them. [`crate::rollout`] begins and ends the rollout of the service. A group of a component also has one of
 //! its own, which marks its turn and counts its failures.
+
+mod blue_green;
 
 use service_machine::spec::Mode;
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, Rollout, StopReason};
 
-use super::permits::{self, Permits};
+use super::decision::{Decision, Field, StatusField, StopCause};
+use super::draft::Stage;
+use super::prefetch::Artifacts;
 use super::{
-    Context, Draft, Goal, ProcessStatus, count, disruption, election, prefetch, reload, sites, upgrade,
-    validation,
+    Context, Draft, ProcessStatus, count, disruption, election, permits, prefetch, reload, sites, turn,
+    upgrade, validation,
 };
+use crate::operation::Operation;
 
 /// How long an updated instance without a readiness probe must have run before another is stopped, at most the bake time.
 const SETTLE_MS: u64 = 2000;
 
-pub(super) fn replace(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
-    adopt_equivalent_version(context, draft);
-    reload::observe_reloads(context, draft);
-    prefetch::end_finished(context, draft);
-    let Goal::Run(desired) = context.goal else {
-        return;
+pub(super) const REPLACE: &[Stage] = &[
+    Stage::Each(adopt_equivalent_version),
+    Stage::Each(reload::observe_reload),
+    Stage::Each(prefetch::end_finished),
+    Stage::Once(super::end_unless_running),
+    Stage::Once(begin_group_rollout),
+    Stage::Once(demote_primary),
+    Stage::Once(end_without_rollout),
+    Stage::Once(validation::admit_target),
+    Stage::Selected(reloaded, begin_reload),
+    Stage::Once(add_surge),
+    Stage::Once(name_denials),
+    Stage::Selected(restarted, restart_next),
+    Stage::Once(update_offline),
+    Stage::Once(blue_green::advance),
+    Stage::Once(end_group_rollout),
+];
+
+fn end_without_rollout(_context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    Vec::from_iter(draft.status.rollout.is_none().then_some(Decision::EndSection))
+}
+
+fn demote_primary(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let (Some(primary), true) = (
+        draft.instances.get(&draft.group.replication.primary),
+        context.holds.demotes_primary,
+    ) else {
+        return Vec::new();
     };
-    if context.is_shard() {
-        begin_group_rollout(context, draft);
+    let step =
+        disruption::hand_over_if_permitted(context, draft, primary, permits::stop_action(context, primary));
+    step.map_or(Vec::new(), |step| step.decisions(primary.id))
+}
+
+/// How the stale instances are replaced now. `None` while a blue-green update is held.
+fn strategy(context: &Context<'_>, draft: &Draft<'_>) -> Option<Mode> {
+    if draft.status.rollout.as_ref()?.mode() == Mode::Rolling {
+        return Some(Mode::Rolling);
     }
-    if let Some(primary) = draft
-        .instances
-        .get(&draft.group.replication.primary)
-        .filter(|_| context.holds.demotes_primary)
-        .cloned()
+    let stale = stale(context, draft);
+    if !stale.is_empty()
+        && stale
+            .iter()
+            .all(|id| !reload::needs_restart(context, &draft.instances[id]))
     {
-        disruption::hand_over_if_permitted(
-            context,
-            draft,
-            permits,
-            &primary,
-            permits::stop_action(context, &primary),
-        );
+        return Some(Mode::Rolling);
     }
-    let Some(mode) = draft.status.rollout.as_ref().map(Rollout::mode) else {
-        return;
-    };
-    if !validation::admits_target(context, draft) {
-        return;
-    }
-    let reachable = desired.saturating_sub(sites::awaited_ordinals(context, draft).len());
-    let is_in_place = |id: &u64| !reload::needs_restart(context, &draft.instances[id]);
-    let outdated = stale(context, draft);
-    let only_reloads = !outdated.is_empty() && outdated.iter().all(is_in_place);
-    match mode {
-        Mode::Rolling => advance_rolling(context, draft, permits, desired, reachable),
-        Mode::BlueGreen if only_reloads => advance_rolling(context, draft, permits, desired, reachable),
-        Mode::BlueGreen if stale(context, draft).into_iter().any(|id| context.is_held(id)) => {}
-        Mode::BlueGreen => {
-            update_offline(context, draft);
-            let expected = draft.expected_ready(reachable);
-            // With every new instance offline or awaited, the old ones are all that serves.
-            let serving = stale(context, draft)
-                .into_iter()
-                .find(|id| draft.instances[id].is_serving());
-            match serving.filter(|_| expected == 0 && desired > 0) {
-                Some(id) => disruption::keep_indispensable(context, draft, id),
-                None => advance_blue_green(context, draft, permits, expected),
-            }
-        }
-    }
-    if context.is_shard()
+    (!stale.iter().any(|id| context.is_held(*id))).then_some(Mode::BlueGreen)
+}
+
+/// How many of the desired instances can exist now.
+fn reachable(context: &Context<'_>, draft: &Draft<'_>) -> usize {
+    let desired = context.desired().unwrap_or(0);
+    desired.saturating_sub(sites::awaited_instances(context, draft).len())
+}
+
+fn end_group_rollout(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let has_ended = context.is_shard()
         && stale(context, draft).is_empty()
         && !upgrade::is_pending(context, draft)
-        && is_baked(context, draft, draft.expected_ready(reachable))
-    {
-        draft.status.rollout = None;
-        draft.status.serving = 0;
-        draft.status.last_good = context.input.records.service.version;
+        && is_baked(context, draft, draft.expected_ready(reachable(context, draft)));
+    if !has_ended {
+        return Vec::new();
     }
+    let version = context.directive.version;
+    let fields = [
+        StatusField::Rollout(None),
+        StatusField::Serving(0),
+        StatusField::LastGood(version),
+    ];
+    fields.map(Decision::Status).into()
 }
 
 /// Whether the group has no rollout, or one with nothing to do for now, so that instances may be moved and trimmed.
@@ -99,30 +115,35 @@ pub(super) fn is_resting(context: &Context<'_>, draft: &Draft<'_>) -> bool {
     })
 }
 
-fn begin_group_rollout(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let service = &context.input.records.service;
+fn begin_group_rollout(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let directive = context.directive;
     let existing = draft.status.rollout.as_ref();
     let is_ongoing = existing
-        .is_some_and(|existing| existing.to == service.version && existing.restarts == service.restarts);
+        .is_some_and(|existing| existing.to == directive.version && existing.restarts == directive.restarts);
+    if !context.is_shard() || is_ongoing {
+        return Vec::new();
+    }
     let is_first = draft.instances.is_empty() && draft.status.last_good == 0;
     let from = stale(context, draft)
         .iter()
         .map(|id| draft.instances[id].version)
         .max();
-    if is_ongoing || (existing.is_none() && !is_first && (from.is_none() || context.holds.is_waiting)) {
-        return;
+    if existing.is_none() && !is_first && (from.is_none() || context.holds.is_waiting) {
+        return Vec::new();
     }
-    // Route to all ready instances again, even if a superseded rollout had just switched the traffic.
-    draft.status.serving = 0;
-    draft.status.rollout = Some(Rollout {
+    let rollout = Rollout {
         from: from.unwrap_or(0),
-        to: service.version,
+        to: directive.version,
         mode: context.spec.update.mode,
-        restarts: service.restarts,
+        restarts: directive.restarts,
         started_ms: context.input.now_ms,
         is_rollback: context.holds.is_rollback,
         ..Rollout::default()
-    });
+    };
+    // Route to all ready instances again, even if a superseded rollout had just switched the traffic.
+    [StatusField::Serving(0), StatusField::Rollout(Some(rollout))]
+        .map(Decision::Status)
+        .into()
 }
 
 /// Whether `expected` instances of the desired version have been ready for the bake time.
@@ -135,34 +156,31 @@ fn is_baked(context: &Context<'_>, draft: &Draft<'_>, expected: usize) -> bool {
         && since_ms.is_none_or(|since_ms| draft.has_elapsed(since_ms, context.spec.update.bake_ms()))
 }
 
-/// Moves instances to the desired version if its template is identical,
+/// Moves an instance to the desired version if its template is identical,
 /// and to the desired restart count if that restart has been aborted.
-fn adopt_equivalent_version(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let desired = context.input.records.service.version;
-    let all = context.input.records;
-    for instance in draft.instances.values_mut() {
-        let is_same = all
-            .version(instance.version)
-            .is_some_and(|version| !context.spec.changes_instance(&version.spec, instance.ordinal));
-        if instance.version != desired && is_same {
-            instance.version = desired;
-        }
-        if context.holds.waives_restart {
-            instance.restarts = all.service.restarts;
-        }
+fn adopt_equivalent_version(context: &Context<'_>, _draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    let directive = context.directive;
+    let mut decisions = Vec::new();
+    let is_same = |own| !context.spec.changes_instance(own, instance.ordinal);
+    if instance.version != directive.version && context.part(instance.version).is_some_and(is_same) {
+        decisions.push(Decision::Set(instance.id, Field::Version(directive.version)));
     }
+    if context.holds.waives_restart && instance.restarts != directive.restarts {
+        decisions.push(Decision::Set(instance.id, Field::Restarts(directive.restarts)));
+    }
+    decisions
 }
 
 /// Makes the instance's next start use the desired version, and resets its failures and backoff.
-pub(super) fn update_in_place(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
-    let service = &context.input.records.service;
-    draft.instances.entry(id).and_modify(|instance| {
-        instance.version = service.version;
-        instance.restarts = service.restarts;
-        instance.failures_ms.clear();
-        instance.start_ms = 0;
-        instance.was_ready = false;
-    });
+pub(super) fn update_in_place(context: &Context<'_>, id: u64) -> Vec<Decision> {
+    let fields = [
+        Field::Version(context.directive.version),
+        Field::Restarts(context.directive.restarts),
+        Field::Failures(Vec::new()),
+        Field::StartAt(0),
+        Field::WasReady(false),
+    ];
+    fields.map(|field| Decision::Set(id, field)).into()
 }
 
 /// Returns the instances that hold an ordinal and need replacing.
@@ -174,12 +192,19 @@ fn stale(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
     stale.map(|instance| instance.id).collect()
 }
 
-/// The stale instances that may be replaced now, in the order of their replacement.
-fn replacement_order(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
+/// The stale instances that a rolling update may replace now, in their order: those that it `reloads`, or the others.
+fn replacement_order(context: &Context<'_>, draft: &Draft<'_>, reloads: bool) -> Vec<u64> {
+    if strategy(context, draft) != Some(Mode::Rolling) {
+        return Vec::new();
+    }
     let mut stale = stale(context, draft);
+    let is_reloaded =
+        |instance: &Instance| !has_no_process(instance) && !reload::needs_restart(context, instance);
     // The failure of a primary is committed first, because it changes the remaining steps of a plan.
     let is_failing_primary = |id: u64| id == draft.group.replication.primary && draft.has_transitioned(id);
-    stale.retain(|id| !context.is_held(*id) && !is_failing_primary(*id));
+    stale.retain(|id| {
+        !context.is_held(*id) && !is_failing_primary(*id) && is_reloaded(&draft.instances[id]) == reloads
+    });
     // Replace instances that are not ready first, then from the highest ordinal down, and the primary last.
     stale.sort_by_key(|id| {
         let instance = &draft.instances[id];
@@ -192,42 +217,55 @@ fn replacement_order(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
     stale
 }
 
-/// Moves the first replica that would get a permit to the front, so that a site or a zone whose budget is used up
-/// does not hold up those elsewhere.
-fn permitted_first(
-    context: &Context<'_>,
-    draft: &Draft<'_>,
-    permits: &mut Permits,
-    mut stale: Vec<u64>,
-) -> Vec<u64> {
+fn reloaded(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
+    replacement_order(context, draft, true)
+}
+
+fn begin_reload(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    reload::begin(context, draft, instance, count_unready_current(context, draft))
+}
+
+/// What the guard says about each of the `stale` replicas that precede the primary, if all members are ready.
+fn replica_permissions(context: &Context<'_>, draft: &Draft<'_>, stale: &[u64]) -> Vec<permits::Permission> {
     let is_ready = |instance: &Instance| instance.state() == InstanceState::Ready;
     if context.spec.roles.is_none() || !draft.holders().all(is_ready) {
-        return stale;
+        return Vec::new();
     }
-    let primary = draft.group.replication.primary;
-    let denial = permits.denial.clone();
-    let denied = permits.denied.len();
-    let replicas = stale.iter().take_while(|id| **id != primary);
-    let permitted = replicas.copied().position(|id| {
-        let action = permits::stop_action(context, &draft.instances[&id]);
-        permits::would_permit(context, draft, permits, id, action)
-    });
-    if let Some(index) = permitted {
+    let replicas = stale
+        .iter()
+        .take_while(|id| **id != draft.group.replication.primary);
+    let ask = |replica| permits::ask(context, draft, replica, permits::stop_action(context, replica));
+    replicas.map(|id| ask(&draft.instances[id])).collect()
+}
+
+/// If no replica would get a permit, the group waits for the first that does.
+fn name_denials(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if !draft.permits.gate.requires_permits() {
+        return Vec::new();
+    }
+    let permissions = replica_permissions(context, draft, &replacement_order(context, draft, false));
+    if permissions.iter().any(permits::Permission::is_given) {
+        return Vec::new();
+    }
+    permissions
+        .into_iter()
+        .filter_map(permits::Permission::decision)
+        .collect()
+}
+
+/// The first replica that would get a permit is at the front, so that a site or a zone whose budget is used up
+/// does not hold up those elsewhere.
+fn restarted(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
+    let mut stale = replacement_order(context, draft, false);
+    let permissions = replica_permissions(context, draft, &stale);
+    if let Some(index) = permissions.iter().position(permits::Permission::is_given) {
         stale[..=index].rotate_right(1);
-        permits.denial = denial;
-        permits.denied.truncate(denied);
     }
     stale
 }
 
-/// Advances a rolling update, in place or with surge instances. `reachable` of the `desired` instances can exist now.
-fn advance_rolling(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    permits: &mut Permits,
-    desired: usize,
-    reachable: usize,
-) {
+/// The decisions that keep a rolling update from replacing an instance now; `None` if it may.
+fn hold_back(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<Vec<Decision>> {
     let update = &context.spec.update;
     let surge = update.max_surge as usize;
     // An old instance that a wave removed early would be replaced by another old one, without end.
@@ -236,69 +274,75 @@ fn advance_rolling(
     } else {
         update.max_unavailable as usize
     };
-    let stale = replacement_order(context, draft);
-    let (reloaded, stale): (Vec<u64>, Vec<u64>) = stale.into_iter().partition(|id| {
-        let instance = &draft.instances[id];
-        !has_no_process(instance) && !reload::needs_restart(context, instance)
-    });
-    reload::begin_next(context, draft, &reloaded, count_unready_current(context, draft));
-    if surge > 0 {
-        add_surge(context, draft, &stale, reachable);
+    if instance.state() != InstanceState::Ready {
+        // Limit how many instances a bad version can take over before one of them is ready.
+        let limit = max_unavailable.max(surge).max(1);
+        let has_enough = !context.holds.is_rollback && count_unready_current(context, draft) >= limit;
+        return has_enough.then(|| vec![Decision::EndStage]);
     }
-    for id in permitted_first(context, draft, permits, stale) {
-        let instance = &draft.instances[&id];
-        let takes_requests = instance.state() == InstanceState::Ready;
-        if takes_requests && !instance.is_serving() {
-            // Its host may only be out of touch. It counts as unavailable until that is known.
-            continue;
-        }
-        let serving = draft.holders().filter(|other| other.is_serving()).count();
-        if takes_requests && serving + max_unavailable <= draft.expected_ready(reachable) {
-            break;
-        }
-        if takes_requests && (!unsettled(context, draft).is_empty() || is_wave_awaited(context, draft)) {
-            break;
-        }
-        if takes_requests && serving == 1 && desired > max_unavailable {
-            disruption::keep_indispensable(context, draft, id);
-            break;
-        }
-        if !takes_requests
-            && !context.holds.is_rollback
-            && count_unready_current(context, draft) >= max_unavailable.max(surge).max(1)
-        {
-            // Limit how many instances a bad version can take over before one of them is ready.
-            break;
-        }
-        if surge > 0 && takes_requests {
-            let action = permits::stop_action(context, &draft.instances[&id]);
-            if !permits::take_permit(context, draft, permits, id, action) {
-                continue;
-            }
-            draft.edit(id, |old| old.set_intent(InstanceIntent::Gone));
-        }
-        if is_leftover(context, draft, id, desired) {
-            draft.edit(id, |leftover| leftover.set_intent(InstanceIntent::Gone));
-        } else if has_no_process(&draft.instances[&id]) {
-            update_in_place(context, draft, id);
-            if draft.instances[&id].state() == InstanceState::Failed {
-                draft.transition(
-                    id,
-                    InstanceState::Pending,
-                    Cause::Requested,
-                    "retrying with the desired version",
-                );
-            }
-        } else if surge == 0 && !prefetch::has_artifacts(context, draft, id) {
-            break;
-        } else {
-            disruption::stop_for(context, draft, permits, id, StopReason::Rollout);
-            // The primary's turn must not come before that of a replica that had to wait.
-            if context.spec.roles.is_some() && !draft.has_transitioned(id) {
-                break;
-            }
-        }
+    if !instance.is_serving() {
+        // Its host may only be out of touch. It counts as unavailable until that is known.
+        return Some(Vec::new());
     }
+    let serving = draft.holders().filter(|other| other.is_serving()).count();
+    if serving + max_unavailable <= draft.expected_ready(reachable(context, draft))
+        || !unsettled(context, draft).is_empty()
+        || is_wave_awaited(context, draft)
+        || !turn::is_turn_of(context, draft, Operation::Roll)
+    {
+        return Some(vec![Decision::EndStage]);
+    }
+    let is_last = serving == 1 && context.desired() > Some(max_unavailable);
+    is_last.then(|| {
+        vec![
+            Decision::Wait(disruption::indispensable(context, instance)),
+            Decision::EndStage,
+        ]
+    })
+}
+
+/// Advances a rolling update by one instance, in place or with a surge instance.
+fn restart_next(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Vec<Decision> {
+    if let Some(decisions) = hold_back(context, draft, instance) {
+        return decisions;
+    }
+    let id = instance.id;
+    let cause = StopCause::Known(StopReason::Rollout);
+    let has_surge = context.spec.update.max_surge > 0;
+    if has_surge && instance.state() == InstanceState::Ready {
+        let action = permits::stop_action(context, instance);
+        return permits::ask(context, draft, instance, action).then([Decision::Remove(id, cause)]);
+    }
+    if is_leftover(context, draft, instance) {
+        return vec![Decision::Remove(id, cause)];
+    }
+    if has_no_process(instance) {
+        let mut decisions = update_in_place(context, id);
+        // One that has only just failed is retried by the next pass, because it then has no failures.
+        if instance.state() == InstanceState::Failed && !draft.has_transitioned(id) {
+            let text = "retrying with the desired version";
+            decisions.push(Decision::transition(
+                id,
+                InstanceState::Pending,
+                Cause::Requested,
+                text,
+            ));
+        }
+        return decisions;
+    }
+    if !has_surge && let Artifacts::Awaited(mut decisions) = prefetch::artifacts(context, instance) {
+        decisions.push(Decision::EndStage);
+        return decisions;
+    }
+    let mut decisions = disruption::stop(context, draft, instance, cause);
+    let stops = decisions
+        .iter()
+        .any(|decision| matches!(decision, Decision::Transition { .. }));
+    // The primary's turn must not come before that of a replica that had to wait.
+    if context.spec.roles.is_some() && !stops {
+        decisions.push(Decision::EndStage);
+    }
+    decisions
 }
 
 /// Whether an updated instance in a site that is cut off still takes up room in a wave that counts instances.
@@ -325,18 +369,22 @@ pub(super) fn unsettled(context: &Context<'_>, draft: &Draft<'_>) -> Vec<u64> {
 }
 
 /// Whether a stale instance is the surge of a version that is rolled back, and would be restarted only to be removed.
-fn is_leftover(context: &Context<'_>, draft: &Draft<'_>, id: u64, desired: usize) -> bool {
-    let instance = &draft.instances[&id];
+fn is_leftover(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
     context.holds.is_rollback
         && !context.holds.is_partial
         && has_no_process(instance)
         && !instance.pinned
         && instance.intent() == InstanceIntent::Same
-        && draft.holders().filter(|other| context.is_current(other)).count() >= desired
+        && draft.holders().filter(|other| context.is_current(other)).count() >= context.desired().unwrap_or(0)
 }
 
-/// Adds instances of the target beside the `stale` ones that may be replaced.
-fn add_surge(context: &Context<'_>, draft: &mut Draft<'_>, stale: &[u64], desired: usize) {
+/// Adds instances of the target beside the stale ones that may be replaced.
+fn add_surge(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if context.spec.update.max_surge == 0 {
+        return Vec::new();
+    }
+    let stale = replacement_order(context, draft, false);
+    let desired = reachable(context, draft);
     let room = (desired + context.spec.update.max_surge as usize).saturating_sub(count_for_surge(draft));
     let mut replaced: Vec<&Instance> = stale.iter().map(|id| &draft.instances[id]).collect();
     if context.holds.is_partial {
@@ -350,17 +398,11 @@ fn add_surge(context: &Context<'_>, draft: &mut Draft<'_>, stale: &[u64], desire
                 .min(replaced.len()),
         );
     }
-    let site = |old: &Instance| {
-        if context.holds.is_by_site {
-            old.site.clone()
-        } else {
-            String::new()
-        }
-    };
-    let sites: Vec<String> = replaced.into_iter().take(room).map(site).collect();
-    for site in sites {
-        count::add_target(context, draft, &site);
-    }
+    let replaced = replaced.into_iter().take(room);
+    let sites: Vec<&str> = replaced
+        .map(|old| if context.holds.is_by_site { &*old.site } else { "" })
+        .collect();
+    count::add(context, draft, context.directive.version, &sites)
 }
 
 /// Counts the instances that matter for the surge limit, including removed ones that have not stopped
@@ -398,50 +440,16 @@ fn count_unready_current(context: &Context<'_>, draft: &Draft<'_>) -> usize {
 }
 
 /// Updates offline instances in place, so that they run the desired version when they come back.
-fn update_offline(context: &Context<'_>, draft: &mut Draft<'_>) {
-    for id in stale(context, draft) {
-        let instance = &draft.instances[&id];
-        if instance.intent() == InstanceIntent::Offline && has_no_process(instance) {
-            update_in_place(context, draft, id);
-        }
+fn update_offline(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if strategy(context, draft) != Some(Mode::BlueGreen) {
+        return Vec::new();
     }
-}
-
-/// Advances a blue-green update: starts the new instances, switches traffic, and removes the old
-/// instances after the bake time.
-fn advance_blue_green(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits, desired: usize) {
-    let new = draft
-        .holders()
-        .filter(|instance| context.is_current(instance) && instance.intent() != InstanceIntent::Offline);
-    let ready = new.clone().filter(|instance| instance.is_serving()).count();
-    let missing = desired.saturating_sub(new.count());
-    let no_old_ready = !draft
-        .instances
-        .values()
-        .any(|instance| !context.is_current(instance) && instance.state() == InstanceState::Ready);
-    if !context.holds.is_partial {
-        for _ in 0..missing {
-            count::add_target(context, draft, "");
-        }
-    }
-    // Switch early if no old instance is ready: partial capacity is better than none.
-    if ready >= desired || (no_old_ready && ready > 0) {
-        draft.status.serving = context.input.records.service.version;
-    }
-    if is_baked(context, draft, desired) && (!context.holds.keeps_blue || desired == 0) {
-        for id in stale(context, draft) {
-            if draft.instances[&id].intent() != InstanceIntent::Offline {
-                draft.edit(id, |old| old.set_intent(InstanceIntent::Gone));
-                disruption::stop(
-                    context,
-                    draft,
-                    permits,
-                    id,
-                    "traffic switched to the new instances",
-                );
-            }
-        }
-    }
+    let is_offline = |id: &u64| {
+        let instance = &draft.instances[id];
+        instance.intent() == InstanceIntent::Offline && has_no_process(instance)
+    };
+    let offline = stale(context, draft).into_iter().filter(is_offline);
+    offline.flat_map(|id| update_in_place(context, id)).collect()
 }
 
 /// Whether the instance has no process, so that its version can be changed in place.

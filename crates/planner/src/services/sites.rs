@@ -15,6 +15,7 @@ use service_machine::{Instance, InstanceIntent, InstanceState, Spec};
 
 use types::injected_bug::{self, InjectedBug};
 
+use super::decision::{Decision, Field};
 use super::eligibility::Reserved;
 use super::observed::is_preemptible;
 use super::{Context, Draft, HOST_LIMIT_RECHECK_MS, HostView, ObservedHost, ObservedSite, eligibility};
@@ -258,7 +259,7 @@ pub(super) fn site_counts(context: &Context<'_>, draft: &Draft<'_>, except: Opti
         return SiteCounts::default();
     }
     let mut counts = context.service_sites.cloned().unwrap_or_default();
-    counts.adjust(root, hosts, &context.input.records.instances, -1);
+    counts.adjust(root, hosts, context.stored.iter().copied(), -1);
     // Instances that a rollout replaces by new ones do not count, or those could not stay in a full site.
     let surges = has_surge(context, draft);
     let own = draft.instances.values().chain(&draft.added);
@@ -294,33 +295,26 @@ pub(super) fn awaited_instances<'d>(
     awaited
 }
 
-/// Returns the ordinals of the [`awaited_instances`], and says in the status that they are awaited.
-pub(super) fn awaited_ordinals(context: &Context<'_>, draft: &mut Draft<'_>) -> BTreeSet<u32> {
-    let awaited = awaited_instances(context, draft);
-    let host = awaited
-        .values()
-        .next()
-        .and_then(|lost| context.input.hosts.get(&lost.host));
-    let ordinals = awaited.into_keys().collect();
-    if let Some(host) = host {
-        wait_for_site(context, draft, host);
-    }
-    ordinals
+/// Says in the status that there are [`awaited_instances`].
+pub(super) fn name_awaited(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let first = awaited_instances(context, draft).into_values().next();
+    let host = first.and_then(|lost| context.input.hosts.get(&lost.host));
+    Vec::from_iter(host.map(|host| wait_for_site(context, draft, host)))
 }
 
-pub(super) fn wait_for_site(context: &Context<'_>, draft: &mut Draft<'_>, host: &ObservedHost) {
-    draft.blocked.get_or_insert_with(|| match host.site {
+pub(super) fn wait_for_site(context: &Context<'_>, draft: &Draft<'_>, host: &ObservedHost) -> Decision {
+    draft.wake(context.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
+    Decision::Wait(match host.site {
         Some(_) => Reason::SiteCutOff(host.site_name().to_owned()),
         None => Reason::HostsCutOff(host.name.clone()),
-    });
-    draft.wake(context.input.now_ms.saturating_add(CUT_OFF_RECHECK_MS));
+    })
 }
 
 /// Prepares the choice of ordinals. Returns `None` while it is unknown which sites are reachable.
-pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &mut Draft<'_>) -> Option<OrdinalChoice<'a>> {
+pub(super) fn ordinal_choice<'a>(context: &Context<'a>, draft: &Draft<'_>) -> Option<OrdinalChoice<'a>> {
     let root = context.root;
     let hosts = context.input.hosts;
-    let mut taken = awaited_ordinals(context, draft);
+    let mut taken: BTreeSet<u32> = awaited_instances(context, draft).into_keys().collect();
     taken.extend(draft.holders().chain(&draft.added).map(|holder| holder.ordinal));
     let mut choice = OrdinalChoice {
         counts: SiteCounts::default(),
@@ -429,9 +423,9 @@ fn choose_site(
 }
 
 /// Removes instances without data that wait for their ordinal's site while another could take a replacement.
-pub(super) fn release_bound_instances(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn release_bound_instances(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     if !context.root.has_ordinal_ranges() {
-        return;
+        return Vec::new();
     }
     let stuck = draft.ids(|instance| {
         let host = context.input.hosts.get(&instance.host);
@@ -446,17 +440,17 @@ pub(super) fn release_bound_instances(context: &Context<'_>, draft: &mut Draft<'
             && !instance.has_pinned_data()
     });
     let Some(mut choice) = stuck.first().and_then(|_| ordinal_choice(context, draft)) else {
-        return;
+        return Vec::new();
     };
     if choose_site(context, &mut choice, None).is_none_or(|best| best.is_closed) {
-        return;
+        return Vec::new();
     }
-    for id in stuck {
-        let site = context.root.site_of_ordinal(draft.instances[&id].ordinal);
-        if site.is_some_and(|site| !choice.open.contains(site)) {
-            draft.edit(id, |waiting| waiting.set_intent(InstanceIntent::Gone));
-        }
-    }
+    let is_closed = |id: &u64| {
+        let site = context.root.site_of_ordinal(draft.instances[id].ordinal);
+        site.is_some_and(|site| !choice.open.contains(site))
+    };
+    let release = |id| Decision::Set(id, Field::Intent(InstanceIntent::Gone));
+    stuck.into_iter().filter(is_closed).map(release).collect()
 }
 
 /// Ranks instances for a scale-down, by how far their site exceeds its share with them. The highest goes first.

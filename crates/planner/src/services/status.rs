@@ -4,17 +4,17 @@ use service_machine::{
     Cause, Health, Instance, InstanceState, PRIMARY_DOWN, Phase, ReasonKind, instance_name,
 };
 
-use super::{Context, Draft, Goal, Permits, ProcessStatus, election};
+use super::decision::{Decision, Field, GroupField, StatusField};
+use super::{Context, Draft, Goal, ProcessStatus, election};
 use crate::reason::Reason;
 
-pub(super) fn update_status(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn update_status(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     let goal = context.goal;
     let in_state = |state: InstanceState| {
         move |instance: &&Instance| instance.holds_ordinal() && instance.state() == state
     };
     // It keeps its state until its host is lost, so that nothing stops it for being broken.
     let dead_primary = election::is_primary_dead(context, draft).then_some(draft.group.replication.primary);
-    label_dead_primary(draft, dead_primary);
     let ready = draft
         .instances
         .values()
@@ -27,25 +27,31 @@ pub(super) fn update_status(context: &Context<'_>, draft: &mut Draft<'_>) {
         Goal::Run(_) if ready > 0 => Health::Degraded,
         Goal::Run(_) => Health::NoneReady,
     };
-    draft.status.set_health(health);
     let current = draft.status.phase();
     let (target, intermediate) = phase(context, draft, goal);
     let next = [target, intermediate]
         .into_iter()
         .find(|next| current.can_transition_to(*next));
-    draft.status.set_phase(next.unwrap_or(current));
-    draft.group.started = matches!(goal, Goal::Run(_)) && (draft.group.started || health == Health::Ready);
+    let has_started = context.is_running() && (draft.group.started || health == Health::Ready);
+    let mut decisions = label_dead_primary(draft, dead_primary);
+    decisions.extend([
+        Decision::Status(StatusField::Health(health)),
+        Decision::Status(StatusField::Phase(next.unwrap_or(current))),
+        Decision::Group(GroupField::Started(has_started)),
+    ]);
+    decisions
 }
 
-fn label_dead_primary(draft: &mut Draft<'_>, dead_primary: Option<u64>) {
-    for id in draft.ids(|instance| instance.text == PRIMARY_DOWN && Some(instance.id) != dead_primary) {
-        draft.edit(id, |instance| instance.text.clear());
-    }
-    if let Some(id) = dead_primary
-        && draft.instances.get(&id).map(Instance::state) == Some(InstanceState::Ready)
-    {
-        draft.edit(id, |instance| PRIMARY_DOWN.clone_into(&mut instance.text));
-    }
+fn label_dead_primary(draft: &Draft<'_>, dead_primary: Option<u64>) -> Vec<Decision> {
+    let label = |instance: &Instance| {
+        let text = match Some(instance.id) == dead_primary {
+            true if instance.state() == InstanceState::Ready => PRIMARY_DOWN,
+            false if instance.text == PRIMARY_DOWN => "",
+            _ => return None,
+        };
+        Some(Decision::Set(instance.id, Field::Text(text.to_owned())))
+    };
+    draft.instances.values().filter_map(label).collect()
 }
 
 /// Returns the target phase, and the intermediate phase to use if the target cannot be entered directly.
@@ -62,8 +68,8 @@ fn phase(context: &Context<'_>, draft: &Draft<'_>, goal: Goal) -> (Phase, Phase)
         ),
     };
     // A group's volumes outlive it, but a service ends only once its hosts have erased them.
-    let has_volumes = context.directive.is_none()
-        && !(context.input.records.volumes.is_empty() && draft.plan.volumes.is_empty());
+    let has_volumes =
+        !context.is_shard() && !(context.input.records.volumes.is_empty() && draft.plan.volumes.is_empty());
     match goal {
         Goal::Delete if draft.instances.is_empty() && !has_volumes => (Phase::Terminated, Phase::Terminating),
         Goal::Delete => (Phase::Terminating, Phase::Terminating),
@@ -79,7 +85,7 @@ fn phase(context: &Context<'_>, draft: &Draft<'_>, goal: Goal) -> (Phase, Phase)
 }
 
 /// What is wrong with the group. The cause of an unavailable instance says more than the budget that it uses up.
-pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permits) -> Vec<Reason> {
+pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Reason> {
     let of_instance = |instance: &Instance, kind: ReasonKind, text: &str| Reason::Instance {
         name: instance_name(instance),
         kind,
@@ -122,7 +128,7 @@ pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permi
             instances.find_map(|instance| Some(of_instance(instance, problem_of(instance)?, &instance.text))),
         );
     }
-    if let Some(denial) = permits.denial.clone() {
+    if let Some(denial) = draft.permits.denial.clone() {
         let is_first = problems
             .iter()
             .all(|problem| is_replaced_loss(draft.status.health(), problem.kind()));
@@ -130,7 +136,7 @@ pub(super) fn problems(context: &Context<'_>, draft: &Draft<'_>, permits: &Permi
     }
     problems.splice(..0, election::outage(context, draft));
     // A new start has no text yet, and the cause of a crash loop must not flicker.
-    let stored = &context.input.records.service.status;
+    let stored = context.stored_status();
     let is_retrying = |instance: &Instance| {
         !instance.failures_ms.is_empty()
             && matches!(

@@ -15,21 +15,23 @@
 mod attempt;
 
 use machine::record::encode;
+use service_machine::guard::Gate;
 use service_machine::task::{Run, StartRun, TaskPolicy};
 use service_machine::{
-    Group, Instance, InstanceIntent, InstanceState, Operation, OperationState, ReasonKind, Spec,
-    truncate_text,
+    Instance, InstanceIntent, InstanceState, Operation, OperationState, ReasonKind, Spec, truncate_text,
 };
 use types::limits::{SERVICE_OPERATIONS_OPEN, TASK_LOGS};
 
-use super::draft::Finished;
+use super::decision::{Decision, Field, StatusField};
+use super::draft::{Finished, Stage};
 use super::{
     Context, Draft, Goal, ProcessStatus, ServiceInput, ServiceLimits, ServicePlan, count, observe, place,
     status, unknown, volumes,
 };
 use crate::change::Holds;
+use crate::components::Directive;
 use crate::reason::{self, Reason};
-use attempt::End;
+use attempt::{End, Progress};
 
 /// How often a run looks again at a process that the records do not know.
 const STRAY_RECHECK_MS: u64 = 1000;
@@ -48,6 +50,19 @@ enum Interruption {
     TimedOut,
 }
 
+const OBSERVE: &[Stage] = &[
+    Stage::Each(observe::observe_host),
+    Stage::Each(observe::observe_location),
+    Stage::Each(|_, _, instance| unknown::presume(instance, false)),
+    Stage::Each(unknown::time_lease),
+];
+
+const FINISH: &[Stage] = &[
+    Stage::Repeated(place::place_next),
+    Stage::Once(count::delete_finished),
+    Stage::Once(status::update_status),
+];
+
 pub(super) fn plan(
     input: ServiceInput<'_>,
     limits: &ServiceLimits,
@@ -55,43 +70,54 @@ pub(super) fn plan(
     policy: &TaskPolicy,
 ) -> ServicePlan {
     let all = input.records;
-    let holds = Holds::default();
-    let context = &Context::new(input, limits, spec, &holds, 0);
-    let mut draft = Draft::new(context, all.service.status.clone(), Group::default());
+    let directive = Directive::of_service(all, Holds::default());
+    let context = &Context::of_service(input, limits, spec, &directive, 0);
+    let mut draft = Draft::new(context, all.service.status.clone(), Gate::default());
     let open = all
         .operations
         .iter()
         .filter(|operation| !operation.state().is_terminal());
     let mut runs: Vec<OpenRun> = open.filter_map(OpenRun::new).collect();
 
-    for id in draft.ids(|_| true) {
-        observe::observe_host(context, &mut draft, id);
-        observe::observe_location(context, &mut draft, id);
-        draft.edit(id, |instance| instance.presumed_ready = false);
-    }
-    unknown::time_leases(context, &mut draft);
+    draft.run(context, OBSERVE);
     for open in &mut runs {
-        open.advance(context, &mut draft, policy);
+        draft.perform(context, open.advance(context, &draft, policy));
     }
-    retire_instances(context, &mut draft, &runs);
-    begin_attempts(context, &mut draft, policy, &mut runs);
-    place::place(context, &mut draft);
-    let scheduled = follow_schedule(context, &mut draft, policy, runs.len());
-    count::delete_finished(context, &mut draft);
+    draft.perform(context, retire_instances(context, &draft, &runs));
+    let mut ahead = runs
+        .iter()
+        .find(|open| open.run.is_active)
+        .map(|open| open.operation.id);
+    for open in runs
+        .iter_mut()
+        .filter(|open| open.is_open() && !open.run.is_active)
+    {
+        let earlier = *ahead.get_or_insert(open.operation.id);
+        draft.perform(
+            context,
+            open.begin_attempt_if_due(context, &draft, policy, earlier),
+        );
+    }
+    let (scheduled_wall_ms, scheduled) = follow_schedule(context, &draft, policy, runs.len());
+    let fields = [
+        StatusField::ScheduledAt(scheduled_wall_ms),
+        StatusField::LastGood(all.service.version),
+    ];
+    draft.run(context, FINISH);
+    draft.perform(context, fields.map(Decision::Status).into());
 
-    status::update_status(context, &mut draft);
-    draft.status.instances = runs.iter().filter(|open| open.run.is_active).count() as u32;
-    draft.status.last_good = all.service.version;
     let problem = problem(context, &draft, &runs);
-    reason::explain(&mut draft.status, problem.as_slice());
+    let active = runs.iter().filter(|open| open.run.is_active).count();
     let changed = runs.into_iter().map(|open| open.finish(&draft));
     let changed: Vec<Operation> = changed.filter(|next| !all.operations.contains(next)).collect();
     let Finished {
-        status,
+        mut status,
         mut step,
         mut plan,
         ..
     } = draft.finish();
+    status.instances = active as u32;
+    reason::explain(&mut status, problem.as_slice());
     step.operations = changed.into_iter().chain(scheduled).collect();
     step.status = (status != all.service.status).then_some(status);
     volumes::plan_ungrouped_volumes(input, &mut plan);
@@ -132,19 +158,19 @@ impl OpenRun {
     }
 
     /// Follows the active attempt, and ends the run if that was its last.
-    fn advance(&mut self, context: &Context<'_>, draft: &mut Draft<'_>, policy: &TaskPolicy) {
+    fn advance(&mut self, context: &Context<'_>, draft: &Draft<'_>, policy: &TaskPolicy) -> Vec<Decision> {
         let interruption = self.interruption(context, draft, policy);
         let stop = interruption.map(|interruption| match interruption {
             Interruption::Restored => "the cluster was restored while the run was open",
             Interruption::Cancelled(text) => text,
             Interruption::TimedOut => "timed out",
         });
-        let end = match stop {
+        let Progress { decisions, end } = match stop {
             _ if self.run.is_active => attempt::follow(context, draft, self.run.instance, stop),
-            Some(text) => Some(End::stopped(text)),
-            None => None,
+            Some(text) => Progress::ended(End::stopped(text), []),
+            None => Progress::default(),
         };
-        let Some(end) = end else { return };
+        let Some(end) = end else { return decisions };
         let has_succeeded = end.exit_status == Some(0);
         self.run.is_active = false;
         self.run.since_ms = context.input.now_ms;
@@ -159,9 +185,34 @@ impl OpenRun {
             _ if self.run.attempts < policy.attempts => OperationState::Running,
             _ => OperationState::Failed,
         });
+        decisions
     }
 
-    fn begin_attempt(&mut self, context: &Context<'_>, draft: &mut Draft<'_>) {
+    /// Attempts begin in the order of their runs, of which `earlier` is the first that is open.
+    fn begin_attempt_if_due(
+        &mut self,
+        context: &Context<'_>,
+        draft: &Draft<'_>,
+        policy: &TaskPolicy,
+        earlier: u64,
+    ) -> Vec<Decision> {
+        let restarts = &context.spec.restarts;
+        let backoff_ms = match self.run.attempts {
+            0 => 0,
+            attempts => (restarts.backoff_min_ms << (attempts - 1).min(16)).min(restarts.backoff_max_ms),
+        };
+        if !policy.overlap && earlier != self.operation.id {
+            self.operation.text = format!("waiting for run {earlier}");
+        } else if !policy.overlap && has_stray_process(context, draft) {
+            self.operation.text = "waiting for an earlier attempt to stop".to_owned();
+            draft.wake(context.input.now_ms + STRAY_RECHECK_MS);
+        } else if draft.has_elapsed(self.run.since_ms, backoff_ms) {
+            return vec![self.begin_attempt(context, draft)];
+        }
+        Vec::new()
+    }
+
+    fn begin_attempt(&mut self, context: &Context<'_>, draft: &Draft<'_>) -> Decision {
         let all = context.input.records;
         let service = &all.service;
         let is_taken = |ordinal: u32| {
@@ -172,24 +223,24 @@ impl OpenRun {
         let version = all
             .version(self.run.version)
             .map_or(service.version, |own| own.number);
-        draft.added.push(Instance {
-            ordinal,
-            version,
-            restarts: service.restarts,
-            run: self.operation.id,
-            ..Instance::default()
-        });
         self.operation.text.clear();
         self.run = Run {
             version,
             attempts: self.run.attempts + 1,
             // The step is applied to exactly these records, so the ids of its new instances are known.
-            instance: service.last.instance + draft.added.len() as u64,
+            instance: service.last.instance + draft.added.len() as u64 + 1,
             is_active: true,
             since_ms: context.input.now_ms,
             restore_epoch: service.restore_epoch,
             ..Run::default()
         };
+        Decision::Add(Box::new(Instance {
+            ordinal,
+            version,
+            restarts: service.restarts,
+            run: self.operation.id,
+            ..Instance::default()
+        }))
     }
 
     /// The record to store. An active run shows what its instance waits for.
@@ -202,33 +253,6 @@ impl OpenRun {
             text: truncate_text(instance.map_or(&self.operation.text, |instance| &instance.text)),
             data: encode(&self.run),
             ..self.operation
-        }
-    }
-}
-
-/// Starts the attempts that are due, in the order of their runs.
-fn begin_attempts(context: &Context<'_>, draft: &mut Draft<'_>, policy: &TaskPolicy, runs: &mut [OpenRun]) {
-    let restarts = &context.spec.restarts;
-    let mut ahead = runs
-        .iter()
-        .find(|open| open.run.is_active)
-        .map(|open| open.operation.id);
-    for open in runs
-        .iter_mut()
-        .filter(|open| open.is_open() && !open.run.is_active)
-    {
-        let earlier = *ahead.get_or_insert(open.operation.id);
-        let backoff_ms = match open.run.attempts {
-            0 => 0,
-            attempts => (restarts.backoff_min_ms << (attempts - 1).min(16)).min(restarts.backoff_max_ms),
-        };
-        if !policy.overlap && earlier != open.operation.id {
-            open.operation.text = format!("waiting for run {earlier}");
-        } else if !policy.overlap && has_stray_process(context, draft) {
-            open.operation.text = "waiting for an earlier attempt to stop".to_owned();
-            draft.wake(context.input.now_ms + STRAY_RECHECK_MS);
-        } else if draft.has_elapsed(open.run.since_ms, backoff_ms) {
-            open.begin_attempt(context, draft);
         }
     }
 }
@@ -249,72 +273,76 @@ fn has_stray_process(context: &Context<'_>, draft: &Draft<'_>) -> bool {
 }
 
 /// Stops the instances of ended attempts, and keeps the latest for their logs.
-fn retire_instances(context: &Context<'_>, draft: &mut Draft<'_>, runs: &[OpenRun]) {
+fn retire_instances(context: &Context<'_>, draft: &Draft<'_>, runs: &[OpenRun]) -> Vec<Decision> {
     let is_active = |id: u64| {
         runs.iter()
             .any(|open| open.run.is_active && open.run.instance == id)
     };
     let ended = draft.ids(|instance| !is_active(instance.id));
+    let mut decisions = Vec::new();
     for (age, id) in ended.into_iter().rev().enumerate() {
-        attempt::follow(context, draft, id, Some("its attempt has ended"));
-        let host = context.input.hosts.get(&draft.instances[&id].host);
-        let is_kept =
-            age < TASK_LOGS && context.goal != Goal::Delete && host.is_some_and(|host| !host.draining);
-        draft.edit(id, |instance| match instance.intent() {
-            InstanceIntent::Same | InstanceIntent::Offline if is_kept => {
-                instance.set_intent(InstanceIntent::Offline)
-            }
-            _ => instance.set_intent(InstanceIntent::Gone),
-        });
+        decisions.extend(attempt::follow(context, draft, id, Some("its attempt has ended")).decisions);
+        let instance = &draft.instances[&id];
+        let host = context.input.hosts.get(&instance.host);
+        let is_kept = age < TASK_LOGS
+            && context.goal != Goal::Delete
+            && instance.intent() != InstanceIntent::Gone
+            && host.is_some_and(|host| !host.draining);
+        let intent = if is_kept {
+            InstanceIntent::Offline
+        } else {
+            InstanceIntent::Gone
+        };
+        decisions.push(Decision::Set(id, Field::Intent(intent)));
     }
+    decisions
 }
 
-/// Returns a new run if the schedule has become due, however often, since it was last served.
+/// Returns when the schedule was last served, and a new run if it has become due since, however often.
 fn follow_schedule(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
+    draft: &Draft<'_>,
     policy: &TaskPolicy,
     open: usize,
-) -> Option<Operation> {
+) -> (u64, Option<Operation>) {
     let ServiceInput {
         records,
         now_ms,
         wall_ms,
         ..
     } = context.input;
-    let schedule = policy.schedule().ok().flatten();
-    let Some(schedule) = schedule.filter(|_| matches!(context.goal, Goal::Run(_))) else {
-        draft.status.scheduled_wall_ms = 0;
-        return None;
+    let (Ok(Some(schedule)), true) = (policy.schedule(), context.is_running()) else {
+        return (0, None);
     };
     let previous = records.stable_spec().and_then(|spec| spec.task.as_ref());
     let is_same = |old: &TaskPolicy| (&old.schedule, &old.time_zone) == (&policy.schedule, &policy.time_zone);
-    if draft.status.scheduled_wall_ms == 0 || !previous.is_some_and(is_same) {
-        draft.status.scheduled_wall_ms = wall_ms;
-    }
-    let due_ms = schedule.next_after(draft.status.scheduled_wall_ms)?;
+    let served_ms = match draft.status.scheduled_wall_ms {
+        served_ms if served_ms != 0 && previous.is_some_and(is_same) => served_ms,
+        _ => wall_ms,
+    };
+    let Some(due_ms) = schedule.next_after(served_ms) else {
+        return (served_ms, None);
+    };
     if due_ms > wall_ms {
         draft.wake(now_ms + (due_ms - wall_ms));
-        return None;
     }
-    if open
-        >= if policy.overlap {
-            SERVICE_OPERATIONS_OPEN
-        } else {
-            1
-        }
-    {
-        return None;
+    let limit = if policy.overlap {
+        SERVICE_OPERATIONS_OPEN
+    } else {
+        1
+    };
+    if due_ms > wall_ms || open >= limit {
+        return (served_ms, None);
     }
-    draft.status.scheduled_wall_ms = wall_ms;
     let start = StartRun {
         token: format!("schedule-{due_ms}"),
         trigger: "schedule".to_owned(),
     };
-    Some(Operation {
+    let run = Operation {
         id: records.service.last.operation + 1,
         ..start.operation(records.service.restore_epoch)
-    })
+    };
+    (wall_ms, Some(run))
 }
 
 /// What keeps a run from going on, or else how the last one has failed.

@@ -97,7 +97,7 @@ fn unreachable_host_loses_instances_only_after_grace_period() {
     world.settle();
     let host = world.records().instances[0].host;
     world.disconnect(host);
-    let disconnected_ms = world.clock_ms;
+    let disconnected_ms = world.clock_ms();
     while world
         .records()
         .instances
@@ -106,7 +106,7 @@ fn unreachable_host_loses_instances_only_after_grace_period() {
     {
         world.round(500);
     }
-    let after_ms = world.clock_ms - disconnected_ms;
+    let after_ms = world.clock_ms() - disconnected_ms;
     assert!((20_000..=22_000).contains(&after_ms), "{after_ms} ms");
     world.settle_without(host);
     assert_eq!(world.ready(), 2, "the lost instance is replaced");
@@ -139,7 +139,7 @@ fn crash_backoff_and_budget_survive_owner_changes() {
         let before = world.launches();
         world.round(100);
         if world.launches() > before {
-            starts.push(world.clock_ms);
+            starts.push(world.clock_ms());
             owner += 1;
             world.claim(&format!("owner {owner}"));
         }
@@ -259,7 +259,7 @@ fn autoscaler_state_survives_owner_changes() {
         });
     });
     world.settle();
-    let start_ms = world.clock_ms;
+    let start_ms = world.clock_ms();
     let mut owner = 0;
     while world.records().service.status.instances == 1 {
         let requests = 350;
@@ -271,7 +271,10 @@ fn autoscaler_state_survives_owner_changes() {
         owner += 1;
         world.claim(&format!("owner {owner}"));
         world.round(10_000);
-        assert!(world.clock_ms - start_ms < 200_000, "the service never scaled up");
+        assert!(
+            world.clock_ms() - start_ms < 200_000,
+            "the service never scaled up"
+        );
     }
     let all = world.records();
     assert!(
@@ -280,7 +283,7 @@ fn autoscaler_state_survives_owner_changes() {
         all.load.decisions
     );
     assert!(
-        world.clock_ms - start_ms >= 60_000,
+        world.clock_ms() - start_ms >= 60_000,
         "scaled up before the delay elapsed"
     );
     let reason = &all.load.decisions.last().expect("a decision is recorded").text;

@@ -19,7 +19,11 @@ use service_machine::upgrade::{Upgrade, UpgradePhase};
 use service_machine::workload::hook;
 use service_machine::{Instance, InstanceIntent, OperationState, instance_name, truncate_text};
 
-use super::{Context, Draft, Goal, Permits, election, permits};
+use super::decision::{Decision, GroupField};
+use super::draft::Stage;
+use super::election::RoleEvent;
+use super::{Context, Draft, election, permits, restarts, turn};
+use crate::operation::Operation;
 use crate::reason::Reason;
 
 /// Failed attempts after which a check fails the upgrade. One failure may be a timeout.
@@ -42,28 +46,32 @@ pub(super) fn is_pending(context: &Context<'_>, draft: &Draft<'_>) -> bool {
 }
 
 /// Ends an upgrade that is no longer wanted or cannot go on, unless it has passed the point of no return.
-pub(super) fn end_if_interrupted(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let Some(upgrade) = &draft.group.upgrade else {
-        return;
+pub(super) fn end_if_interrupted(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let is_committed = |upgrade: &&Upgrade| {
+        matches!(
+            upgrade.phase(),
+            UpgradePhase::Copying | UpgradePhase::BackingUpAgain
+        )
     };
-    let service = &context.input.records.service;
-    let is_committed = matches!(
-        upgrade.phase(),
-        UpgradePhase::Copying | UpgradePhase::BackingUpAgain
-    );
-    let is_wanted = (upgrade.version, upgrade.restarts) == (service.version, service.restarts)
-        && matches!(context.goal, Goal::Run(_))
+    let Some(upgrade) = draft
+        .group
+        .upgrade
+        .as_ref()
+        .filter(|upgrade| !is_committed(upgrade))
+    else {
+        return Vec::new();
+    };
+    let is_wanted = (upgrade.version, upgrade.restarts)
+        == (context.directive.version, context.directive.restarts)
+        && context.is_running()
         && !context.holds.defers_starts
         && election::is_record_current(context, draft);
-    if is_committed {
-        return;
-    }
     if !is_wanted {
-        resume_failover(context, draft);
-        draft.group.upgrade = None;
-    } else if let Some(failure) = failure(context, draft) {
-        fail(context, draft, &failure);
+        let mut decisions = resume_failover(draft);
+        decisions.push(Decision::Group(GroupField::Upgrade(None)));
+        return decisions;
     }
+    failure(context, draft).map_or(Vec::new(), |failure| fail(context, draft, upgrade, &failure))
 }
 
 /// Why the upgrade cannot go on.
@@ -92,85 +100,96 @@ fn failure(context: &Context<'_>, draft: &Draft<'_>) -> Option<String> {
     Some(cause.to_owned())
 }
 
-fn fail(context: &Context<'_>, draft: &mut Draft<'_>, failure: &str) {
-    resume_failover(context, draft);
-    let upgrade = draft.group.upgrade.get_or_insert_default();
-    upgrade.set_phase(UpgradePhase::Failed);
-    upgrade.failure = truncate_text(failure);
-    if let Some(rollout) = &mut draft.status.rollout {
-        rollout.failures = rollout.failures.max(context.spec.update.max_failures());
-    }
+fn fail(context: &Context<'_>, draft: &Draft<'_>, upgrade: &Upgrade, failure: &str) -> Vec<Decision> {
+    let failed = Upgrade {
+        failure: truncate_text(failure),
+        ..upgrade.clone()
+    };
+    let mut decisions = resume_failover(draft);
+    decisions.extend([
+        enter(&failed, UpgradePhase::Failed),
+        restarts::fail_rollout(context),
+    ]);
+    decisions
+}
+
+fn enter(upgrade: &Upgrade, phase: UpgradePhase) -> Decision {
+    Decision::Group(GroupField::Upgrade(Some(Upgrade {
+        phase: phase.into(),
+        ..upgrade.clone()
+    })))
 }
 
 /// Drops the upgrade's task. After a conversion has begun, the members confirm their positions in a new term.
-fn resume_failover(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let task = &mut draft.group.task;
-    task.take_if(|task| [hook::UPGRADE, hook::UPGRADE_CHECK].contains(&task.hook.as_str()));
-    if is_converting(draft) {
-        election::begin_failover(context, draft, "an upgrade of the data was abandoned");
+fn resume_failover(draft: &Draft<'_>) -> Vec<Decision> {
+    let mut decisions = Vec::new();
+    let task = draft.group.task.as_ref();
+    if task.is_some_and(|task| [hook::UPGRADE, hook::UPGRADE_CHECK].contains(&task.hook.as_str())) {
+        decisions.push(Decision::Group(GroupField::Task(None)));
     }
+    if is_converting(draft) {
+        decisions.push(Decision::Role(RoleEvent::BeginFailover(
+            "an upgrade of the data was abandoned",
+        )));
+    }
+    decisions
+}
+
+pub(super) const ADVANCE: &[Stage] = &[
+    Stage::Once(super::end_unless_running),
+    Stage::Once(observe_data_version),
+    Stage::Once(advance),
+];
+
+fn observe_data_version(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let reported = election::served_data_version(context, draft);
+    let set = |version| Decision::Group(GroupField::DataVersion(version, draft.group.upgraded_by));
+    Vec::from_iter(
+        reported
+            .filter(|version| *version != draft.group.data_version)
+            .map(set),
+    )
 }
 
 /// Begins an upgrade, or takes its next step.
-pub(super) fn advance(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) {
-    let Goal::Run(desired) = context.goal else {
-        return;
+fn advance(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if !is_pending(context, draft) || !is_whole(context, draft, context.desired().unwrap_or(0)) {
+        return Vec::new();
+    }
+    let Some(upgrade) = &draft.group.upgrade else {
+        let upgrade = (draft.group.data_version != 0).then(|| Upgrade {
+            version: context.directive.version,
+            restarts: context.directive.restarts,
+            ..Upgrade::default()
+        });
+        return vec![Decision::Group(GroupField::Upgrade(upgrade))];
     };
-    if let Some(reported) = election::served_data_version(context, draft) {
-        draft.group.data_version = reported;
-    }
-    if !is_pending(context, draft) || !is_whole(context, draft, desired) {
-        return;
-    }
-    let last_backup = context
-        .directive
-        .and_then(|directive| directive.last_backup.as_ref());
+    let last_backup = context.directive.last_backup.as_ref();
     let last_id = last_backup.map_or(0, |backup| backup.id);
     let has_backups = context.root.backs_up_upgrades() && context.spec.hooks.contains_key(hook::DUMP);
     let is_backing_up = last_backup.is_some_and(|backup| !backup.state().is_terminal());
-    let Some(mut upgrade) = draft.group.upgrade.clone() else {
-        let service = &context.input.records.service;
-        draft.group.upgrade = (draft.group.data_version != 0).then(|| Upgrade {
-            version: service.version,
-            restarts: service.restarts,
-            ..Upgrade::default()
-        });
-        return;
-    };
     let awaits_backup = is_backing_up || (has_backups && upgrade.wants_backup(last_id));
+    let back_up = |phase| {
+        let next = Upgrade {
+            after_backup: last_id,
+            ..upgrade.clone()
+        };
+        vec![enter(&next, phase)]
+    };
     match upgrade.phase() {
-        UpgradePhase::Checking if unchecked(draft).is_none() => {
-            upgrade.set_phase(UpgradePhase::BackingUp);
-            upgrade.after_backup = last_id;
-        }
-        UpgradePhase::BackingUp if !awaits_backup => {
-            if let Some(backup) =
-                last_backup.filter(|backup| has_backups && backup.state() != OperationState::Done)
-            {
-                return fail(
-                    context,
-                    draft,
-                    &format!("the backup before the upgrade failed: {}", backup.text),
-                );
+        UpgradePhase::Checking if unchecked(draft).is_none() => back_up(UpgradePhase::BackingUp),
+        UpgradePhase::BackingUp if !awaits_backup => match last_backup {
+            Some(backup) if has_backups && backup.state() != OperationState::Done => {
+                let failure = format!("the backup before the upgrade failed: {}", backup.text);
+                fail(context, draft, upgrade, &failure)
             }
-            if unchecked(draft).is_some() {
-                upgrade.set_phase(UpgradePhase::Checking);
-            } else if may_stop_group(context, draft, permits) {
-                election::begin_failover(context, draft, "upgrade of the data");
-                upgrade.set_phase(UpgradePhase::Converting);
-            }
-        }
-        UpgradePhase::Copying => {
-            upgrade.set_phase(UpgradePhase::BackingUpAgain);
-            upgrade.after_backup = last_id;
-        }
-        UpgradePhase::BackingUpAgain if !awaits_backup => {
-            draft.group.upgrade = None;
-            return;
-        }
-        _ => {}
+            _ if unchecked(draft).is_some() => vec![enter(upgrade, UpgradePhase::Checking)],
+            _ => begin_conversion(context, draft, upgrade),
+        },
+        UpgradePhase::Copying => back_up(UpgradePhase::BackingUpAgain),
+        UpgradePhase::BackingUpAgain if !awaits_backup => vec![Decision::Group(GroupField::Upgrade(None))],
+        _ => Vec::new(),
     }
-    draft.group.upgrade = Some(upgrade);
 }
 
 /// Whether all members have the desired version, and are the primary or replicate it.
@@ -195,17 +214,27 @@ fn unchecked(draft: &Draft<'_>) -> Option<u64> {
     ids.find(|id| !upgrade.checked.contains(id))
 }
 
-/// Whether nothing forbids the outage: a paused plan, maintenance, or a guard that would not let the primary restart.
-fn may_stop_group(context: &Context<'_>, draft: &mut Draft<'_>, permits: &mut Permits) -> bool {
-    let primary = draft.instances[&draft.group.replication.primary].clone();
+/// Fences the group unless something forbids the outage: maintenance, a paused plan, an earlier operation, or a guard that would
+/// not let the primary restart.
+fn begin_conversion(context: &Context<'_>, draft: &Draft<'_>, upgrade: &Upgrade) -> Vec<Decision> {
+    let primary = &draft.instances[&draft.group.replication.primary];
     if context.is_in_maintenance() {
-        draft.blocked = Some(Reason::Maintenance(instance_name(&primary)));
-        return false;
+        return vec![Decision::Wait(Reason::Maintenance(instance_name(primary)))];
     }
-    let action = permits::stop_action(context, &primary);
-    !context.holds.is_paused
-        && draft.group.task.is_none()
-        && permits::would_permit(context, draft, permits, primary.id, action)
+    if context.holds.is_paused
+        || draft.group.task.is_some()
+        || !turn::is_turn_of(context, draft, Operation::Upgrade)
+    {
+        return Vec::new();
+    }
+    let permission = permits::ask(context, draft, primary, permits::stop_action(context, primary));
+    if !permission.is_given() {
+        return Vec::from_iter(permission.decision());
+    }
+    vec![
+        Decision::Role(RoleEvent::BeginFailover("upgrade of the data")),
+        enter(upgrade, UpgradePhase::Converting),
+    ]
 }
 
 /// The hook that the upgrade needs, the instance that it is about, and whether that can run it now.
@@ -228,26 +257,31 @@ pub(super) fn needed_hook(context: &Context<'_>, draft: &Draft<'_>) -> Option<(&
 }
 
 /// Records that an instance's check has succeeded.
-pub(super) fn finish_check(draft: &mut Draft<'_>, id: u64) {
-    if let Some(upgrade) = &mut draft.group.upgrade {
-        upgrade.checked.push(id);
-    }
+pub(super) fn finish_check(draft: &Draft<'_>, id: u64) -> Decision {
+    let mut upgrade = draft.group.upgrade.clone();
+    upgrade.iter_mut().for_each(|upgrade| upgrade.checked.push(id));
+    Decision::Group(GroupField::Upgrade(upgrade))
 }
 
 /// Passes the point of no return, once the `upgrade` hook has succeeded.
-pub(super) fn commit(context: &Context<'_>, draft: &mut Draft<'_>) {
-    if !is_converting(draft) || draft.group.replication.phase() != RolePhase::Fencing {
-        return;
+pub(super) fn commit(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    match &draft.group.upgrade {
+        Some(upgrade) if is_converting(draft) && draft.group.replication.phase() == RolePhase::Fencing => {
+            vec![
+                enter(upgrade, UpgradePhase::Copying),
+                Decision::Group(GroupField::DataVersion(
+                    context.spec.data_version,
+                    upgrade.version,
+                )),
+                Decision::Role(RoleEvent::ResumeWithNewData),
+            ]
+        }
+        _ => Vec::new(),
     }
-    let upgrade = draft.group.upgrade.get_or_insert_default();
-    upgrade.set_phase(UpgradePhase::Copying);
-    draft.group.upgraded_by = upgrade.version;
-    draft.group.data_version = context.spec.data_version;
-    election::resume_with_new_data(context, draft);
 }
 
 /// Says what the upgrade is doing, if there is one.
-pub(super) fn explain(context: &Context<'_>, draft: &Draft<'_>) -> Option<Reason> {
+pub(super) fn explain(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     let step = match &draft.group.upgrade {
         Some(upgrade) => match upgrade.phase() {
             UpgradePhase::Checking => "checking the members, which must all be ready".to_owned(),
@@ -262,10 +296,10 @@ pub(super) fn explain(context: &Context<'_>, draft: &Draft<'_>) -> Option<Reason
         None if is_pending(context, draft) && is_whole(context, draft, 0) => {
             "the role probe reports no `data_version`".to_owned()
         }
-        None => return None,
+        None => return Vec::new(),
     };
-    Some(Reason::Upgrade {
+    vec![Decision::Wait(Reason::Upgrade {
         to: context.spec.data_version.max(draft.group.data_version),
         step,
-    })
+    })]
 }

@@ -3,7 +3,8 @@
 use service_machine::workload::hook;
 use service_machine::{Instance, InstanceState};
 
-use super::{Context, Draft};
+use super::decision::Decision;
+use super::{Context, Draft, restarts};
 
 /// Failed attempts after which the target counts as rejected. One failure may be a timeout.
 const ATTEMPTS: u32 = 2;
@@ -12,7 +13,7 @@ const ELECTION_MS: u64 = 30_000;
 
 /// Whether the target has yet to be accepted. A rollback and the repair of a group without a primary do not wait for that.
 pub(super) fn is_due(context: &Context<'_>, draft: &Draft<'_>) -> bool {
-    let target = context.input.records.service.version;
+    let target = context.directive.version;
     let is_waiting = |instance: &Instance| {
         instance.version != target
             && instance.state() == InstanceState::Ready
@@ -25,24 +26,21 @@ pub(super) fn is_due(context: &Context<'_>, draft: &Draft<'_>) -> bool {
         && draft.holders().any(is_waiting)
 }
 
-/// Returns whether instances may get the target, and fails the rollout once the hook has rejected it.
-pub(super) fn admits_target(context: &Context<'_>, draft: &mut Draft<'_>) -> bool {
-    let target = context.input.records.service.version;
+/// Ends the section unless instances may get the target, and fails the rollout once the hook has rejected it.
+pub(super) fn admit_target(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     if !is_due(context, draft) {
-        return !awaits_election(context, draft);
+        return Vec::from_iter(awaits_election(context, draft).then_some(Decision::EndSection));
     }
     let task = draft.group.task.as_ref();
-    if task.is_some_and(|task| task.version == target && task.failures >= ATTEMPTS)
-        && let Some(rollout) = &mut draft.status.rollout
-    {
-        rollout.failures = rollout.failures.max(context.spec.update.max_failures());
+    if task.is_some_and(|task| task.version == context.directive.version && task.failures >= ATTEMPTS) {
+        return vec![restarts::fail_rollout(context), Decision::EndSection];
     }
-    false
+    vec![Decision::EndSection]
 }
 
 /// Whether the target cannot be validated yet, because the group is changing its primary or has only just done so.
 fn awaits_election(context: &Context<'_>, draft: &Draft<'_>) -> bool {
-    let target = context.input.records.service.version;
+    let target = context.directive.version;
     let since_ms = draft.group.replication.since_ms;
     context.spec.hooks.contains_key(hook::VALIDATE)
         && draft.group.validated != target

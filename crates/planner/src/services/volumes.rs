@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use service_machine::{Desired, Instance, ServiceRecords, Volume, VolumeId};
 use types::limits::RETAINED_VOLUMES;
 
+use super::decision::Decision;
 use super::{Context, Draft, HostView, ServiceInput, ServicePlan};
 
 /// The partition clock survives a change of leader only up to the last log entry. Rewriting an expiring record
@@ -22,24 +23,18 @@ const CHANGES_PER_STEP: usize = 256;
 
 /// Records the volume of an instance that is leaving it. Most stateless instances leave nothing behind, so
 /// theirs are recorded only if their host reports them, or cannot be relied on to.
-pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instance: &Instance) {
-    let (Some(id), Some(host)) = (instance.volume_id(), context.input.hosts.get(&instance.host)) else {
-        return;
-    };
-    let service = &context.input.records.service;
-    let erases = context
-        .directive
-        .map_or(service.desired() == Desired::Deleted, |directive| {
-            directive.erases
-        });
+pub(super) fn leave_volume(context: &Context<'_>, instance: &Instance) -> Option<Decision> {
+    let id = instance.volume_id()?;
+    let host = context.input.hosts.get(&instance.host)?;
+    let erases = context.directive.erases;
     let may_have_data = instance.has_run || instance.inherited_directory().is_some();
     let is_recorded = if erases {
         host.is_reachable()
     } else {
         may_have_data && (instance.pinned || !host.is_reachable())
     };
-    if is_recorded {
-        draft.plan.volumes.push(Volume {
+    is_recorded.then(|| {
+        Decision::RetainVolume(Volume {
             id,
             component: instance.component.clone(),
             shard: instance.shard,
@@ -49,47 +44,49 @@ pub(super) fn leave_volume(context: &Context<'_>, draft: &mut Draft<'_>, instanc
             written_ms: context.input.now_ms,
             stateful: instance.pinned,
             reusable: instance.pinned && instance.removed_permanently && !context.spec.is_replicated(),
-            restore_epoch: service.restore_epoch,
+            restore_epoch: context.input.records.service.restore_epoch,
             version: instance.version,
-        });
-    }
+        })
+    })
 }
 
-/// Gives a new instance the volume that its ordinal had before the service was scaled down. Returns false if
+/// Gives a new instance the volume that its ordinal had before the service was scaled down. Returns `None` if
 /// the instance must wait, because its predecessor has not stopped yet.
-pub(super) fn reuse_volume(context: &Context<'_>, draft: &mut Draft<'_>, new: &mut Instance) -> bool {
+pub(super) fn with_earlier_volume(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    mut new: Instance,
+) -> Option<Instance> {
     if !new.pinned || context.spec.is_replicated() {
-        return true;
+        return Some(new);
     }
-    if draft
-        .instances
-        .values()
-        .any(|old| old.removed_permanently && old.ordinal == new.ordinal)
-    {
-        return false;
+    let mut existing = draft.instances.values();
+    if existing.any(|old| old.removed_permanently && old.ordinal == new.ordinal) {
+        return None;
     }
-    if context.input.records.volume_to_load(new).is_some() {
-        return true;
+    // A shard that is created again starts from scratch.
+    let is_new_shard = context.record.is_some_and(|group| !group.started);
+    if is_new_shard || context.input.records.volume_to_load(&new).is_some() {
+        return Some(new);
     }
     let is_own = |volume: &&Volume| {
         let is_available =
             volume.reusable && !volume.released && context.input.hosts.contains_key(&volume.id.host);
-        is_available && volume.ordinal == new.ordinal
+        is_available
+            && (&volume.component, volume.shard, volume.ordinal) == (&new.component, new.shard, new.ordinal)
     };
     let volumes = context.input.records.volumes.iter().filter(is_own);
     if let Some(volume) = volumes.max_by_key(|volume| volume.since_ms) {
         new.host = volume.id.host;
         new.volume = volume.id.directory;
         // A version that is newer than the stable one may have migrated the data.
-        let all = context.input.records;
-        let is_newer = volume.version > context.holds.stable && all.version(volume.version).is_some();
+        let is_newer = volume.version > context.holds.stable && context.part(volume.version).is_some();
         if context.holds.is_partial && is_newer {
             new.version = volume.version;
             new.has_run = true;
         }
-        draft.plan.removed_volumes.push(volume.id);
     }
-    true
+    Some(new)
 }
 
 /// Like [`plan_volumes`], for a service without components.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use checker::database::{Database, Loss, Role};
-use service_machine::spec::Restarts;
+use service_machine::spec::{Port, Restarts};
 use service_machine::workload::{Election, FileTemplate, PRIMARY, REPLICA, hook};
 use service_machine::{GroupId, ServiceRecords, instance_name};
 
@@ -16,6 +16,9 @@ use crate::services::{
 
 /// Stands for the role probe in [`Programs::hanging`].
 pub const PROBE: &str = "probe";
+
+/// The file whose change takes effect only with a restart.
+pub const OPTION: &str = "option";
 
 /// How long the commands `slow` and `good` take to become ready, and how long `flaky` runs.
 const SLOW_MS: u64 = 20_000;
@@ -40,6 +43,8 @@ pub struct Process {
     pub group: GroupId,
     pub command: Vec<String>,
     files: BTreeMap<String, FileTemplate>,
+    /// The content of the file [`OPTION`] at its start.
+    option: Option<FileTemplate>,
     started_ms: u64,
     /// The term, the action and the primary to follow.
     goal: (u64, RoleAction, u64),
@@ -64,10 +69,12 @@ impl Agent {
             process.stop(ProcessStatus::Stopped, Loss::Nothing, programs);
         }
         for (id, directory) in &mut self.directories {
-            directory.retained = !is_assigned(*id);
+            directory.retained = !assigned.iter().any(|assignment| directory_of(assignment) == *id);
         }
         self.erased = erased_directories(all, host).into_iter().collect();
-        self.directories.retain(|id, _| !self.erased.contains(id));
+        for (id, _) in self.directories.extract_if(.., |id, _| self.erased.contains(id)) {
+            programs.ledger.erase((host, id));
+        }
         for assignment in &assigned {
             let instance = assignment.instance;
             let process = self.processes.entry(instance.id).or_default();
@@ -86,9 +93,11 @@ impl Agent {
                         programs,
                     );
                 }
-                let directory = self.directories.entry(instance.id).or_default();
-                directory.component = instance.component.clone();
-                directory.shard = instance.shard;
+                if !programs.has_no_data {
+                    let directory = self.directories.entry(directory_of(assignment)).or_default();
+                    directory.component = instance.component.clone();
+                    directory.shard = instance.shard;
+                }
             } else if process.restart_ms.is_some_and(|at_ms| at_ms <= programs.now_ms) {
                 let failures = process.report.failures;
                 *process = Process::start(host, assignment, process.report.incarnation, programs);
@@ -103,16 +112,29 @@ impl Agent {
                 process.supervise(assignment, group, programs);
             }
             process.behave(programs);
-            process.back_off(assignment.restarts, programs.now_ms);
+            if !programs.never_restarts {
+                process.back_off(assignment.restarts, programs.now_ms);
+            }
             process.report.restore_epoch = Some(all.service.restore_epoch);
         }
     }
 
     /// Kills the selected instances.
     pub fn kill(&mut self, is_selected: impl Fn(u64) -> bool, loss: Loss, programs: &mut Programs) {
+        self.end(is_selected, "killed", loss, programs);
+    }
+
+    /// Makes the selected instances exit, with this description.
+    pub fn end(
+        &mut self,
+        is_selected: impl Fn(u64) -> bool,
+        text: &str,
+        loss: Loss,
+        programs: &mut Programs,
+    ) {
         for process in self.processes.values_mut() {
             if process.is_running() && is_selected(process.id) {
-                process.stop(ProcessStatus::Exited("killed".to_owned()), loss, programs);
+                process.stop(ProcessStatus::Exited(text.to_owned()), loss, programs);
             }
         }
     }
@@ -151,36 +173,60 @@ impl Agent {
     }
 }
 
+fn directory_of(assignment: &Assignment<'_>) -> u64 {
+    let volume = assignment.instance.volume_id();
+    volume.expect("an assigned instance has a host").directory
+}
+
 impl Process {
     fn start(host: u64, assignment: &Assignment<'_>, incarnation: u64, programs: &mut Programs) -> Process {
         let instance = assignment.instance;
         let spec = assignment.spec;
+        let address = |port: &Port| (port.name.clone(), format!("host-{host}:{}", instance.id));
+        assert!(
+            programs.starts.insert((host, instance.id, incarnation)),
+            "instance {} started incarnation {incarnation} twice",
+            instance.id
+        );
         let process = Process {
             id: instance.id,
             name: instance_name(instance),
             group: instance.group_id(),
             command: spec.launch.command.clone(),
             files: spec.files.clone(),
+            option: spec.files.get(OPTION).cloned(),
             started_ms: programs.now_ms,
             probed_ms: programs.now_ms,
             report: ObservedInstance {
                 incarnation,
                 process: ProcessStatus::Running { ready: true },
                 applied_version: Some(assignment.version.number),
-                addresses: BTreeMap::from([("main".into(), format!("host-{host}:{}", instance.id))]),
+                addresses: spec.launch.ports.iter().map(address).collect(),
                 ..ObservedInstance::default()
             },
             ..Process::default()
         };
         programs.record("start", &process.name);
-        let acks = spec.roles.as_ref().map_or(0, |roles| roles.acks);
-        let database = programs.databases.entry(instance.group_id());
-        database.or_insert_with(|| Database::new(acks)).start(instance.id);
+        let volume = (host, directory_of(assignment));
+        programs.ledger.start(&process.group, instance.id, volume);
+        process
+            .database(programs)
+            .configure(instance.id, assignment.acks());
+        if programs.has_data_versions
+            && let Some(group) = assignment.group
+        {
+            let versions = [group.group.data_version, spec.data_version, 1];
+            let version = versions.into_iter().find(|version| *version != 0);
+            programs
+                .data_versions
+                .entry(instance.id)
+                .or_insert(version.unwrap_or_default());
+        }
         process
     }
 
-    /// Does what the first word of the command says: `crash` exits immediately, `flaky` after a while, `stuck` is never
-    /// ready, and `good` and `slow` take their time. Any other is ready immediately.
+    /// Does what the first word of the command says: `crash` exits immediately, `flaky` after a while, `missing` cannot be
+    /// launched, `stuck` is never ready, and `good` and `slow` take their time. Any other takes [`Programs::startup_ms`].
     fn behave(&mut self, programs: &mut Programs) {
         if !self.is_running() {
             return;
@@ -194,7 +240,15 @@ impl Process {
                 Loss::Nothing,
                 programs,
             ),
-            _ => {}
+            "missing" => self.stop(
+                ProcessStatus::LaunchFailed("no such program".to_owned()),
+                Loss::Nothing,
+                programs,
+            ),
+            _ => {
+                let ready = self.started_ms + programs.startup_ms <= programs.now_ms;
+                self.report.process = ProcessStatus::Running { ready };
+            }
         }
     }
 
@@ -250,7 +304,7 @@ impl Process {
     }
 
     fn database<'p>(&self, programs: &'p mut Programs) -> &'p mut Database {
-        programs.databases.entry(self.group.clone()).or_default()
+        programs.ledger.shard(&self.group)
     }
 
     fn stop(&mut self, status: ProcessStatus, loss: Loss, programs: &mut Programs) {
@@ -303,6 +357,7 @@ impl Process {
             }
         }
         self.apply_files(assignment, programs);
+        self.database(programs).configure(self.id, assignment.acks());
         let mut progress = self.report.task.take().unwrap_or_default();
         let Some(task) = group.task else { return };
         if progress.id != task.id {
@@ -314,7 +369,11 @@ impl Process {
         if contains(&programs.failing, &self.name, &task.hook) {
             progress.failures = 3;
             progress.output = "disk full".to_owned();
-        } else if !progress.done && self.is_established && programs.finishes(&self.name, &task.hook) {
+        } else if !progress.done
+            && self.is_established
+            && programs.finishes(&self.name, &task.hook)
+            && self.has_moved_rows(&task.hook, programs)
+        {
             progress.done = true;
             programs.record(&task.hook, &self.name);
             let elects_itself = roles.is_some_and(|roles| roles.election() == Election::Instances);
@@ -341,6 +400,15 @@ impl Process {
         self.report.task = Some(progress);
     }
 
+    /// The hook `shard_remove` ends only once the first shard has this one's rows.
+    fn has_moved_rows(&self, name: &str, programs: &mut Programs) -> bool {
+        let first = GroupId {
+            shard: 0,
+            ..self.group.clone()
+        };
+        name != hook::SHARD_REMOVE || programs.ledger.hand_off(&self.group, &first)
+    }
+
     /// A file with the content `invalid` makes `reconfigure` fail.
     fn apply_files(&mut self, assignment: &Assignment<'_>, programs: &mut Programs) {
         let is_valid = assignment
@@ -352,6 +420,7 @@ impl Process {
             self.files = assignment.spec.files.clone();
             programs.record(hook::RECONFIGURE, &self.name);
         }
+        self.report.needs_restart = self.files.get(OPTION) != self.option.as_ref();
         self.report.applied_version = Some(if is_valid { assignment.version.number } else { 0 });
         self.report.hook_error = if is_valid { "" } else { "hook reconfigure failed" }.to_owned();
         if programs.complaining.contains(&self.id) {

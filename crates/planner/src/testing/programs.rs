@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use checker::database::{Database, Role};
+use checker::ledger::Ledger;
 use service_machine::GroupId;
 
 use super::random::Random;
@@ -14,7 +15,17 @@ pub struct Programs {
     pub random: Random,
     /// Whether hooks, probes and replication take a random time.
     pub is_noisy: bool,
-    pub databases: BTreeMap<GroupId, Database>,
+    pub ledger: Ledger<GroupId>,
+    /// How long a command takes to become ready, unless its name says otherwise.
+    pub startup_ms: u64,
+    /// Whether agents leave every restart to the planner.
+    pub never_restarts: bool,
+    /// Whether instances leave no data directory.
+    pub has_no_data: bool,
+    /// Whether every instance reports the version of its data.
+    pub has_data_versions: bool,
+    /// Every start so far, as the host, the instance and the incarnation.
+    pub starts: BTreeSet<(u64, u64, u64)>,
     /// The hooks that never end, by the name of the instance that runs them.
     pub hanging: BTreeSet<(String, &'static str)>,
     /// The lifecycle hooks that always fail.
@@ -45,7 +56,7 @@ impl Programs {
     pub fn run_databases(&mut self, running: &BTreeMap<u64, (&GroupId, u64)>, stalled: &BTreeSet<u64>) {
         self.networks = running.iter().map(|(id, (_, network))| (*id, *network)).collect();
         for (id, (group, network)) in running {
-            let Some(database) = self.databases.get_mut(group) else {
+            let Some(database) = self.ledger.shards.get_mut(group) else {
                 continue;
             };
             match database.status(*id).map(|status| status.role) {
@@ -57,7 +68,6 @@ impl Programs {
                 Some(Role::Replica(_)) => database.replicate(*id, 50),
                 _ => drop(database.write(*id)),
             }
-            assert_eq!(database.violations(), [""; 0], "in group {group}");
         }
     }
 
@@ -66,7 +76,7 @@ impl Programs {
         !contains(&self.hanging, instance, command) && (!self.is_noisy || self.random.once_in(2))
     }
 
-    pub(super) fn record(&mut self, action: &str, instance: &str) {
+    pub fn record(&mut self, action: &str, instance: &str) {
         self.journal
             .push((self.now_ms, action.to_owned(), instance.to_owned()));
     }

@@ -445,11 +445,7 @@ impl Edit<'_, '_> {
         if plan.kind() == PlanKind::Scale {
             self.scale(&Scale { instances })?;
         } else if plan.kind().is_rollout() && number != self.service.version {
-            let stored = read::version(&self.context.overlay, self.space, number);
-            let version = require_found("version", number, stored)?;
-            self.check_return(number)?;
-            self.check_change(&version.spec, self.service.scaled, false)?;
-            self.set_desired_version(&version, "rolled back")?;
+            self.return_to(number)?;
         }
         Ok(())
     }

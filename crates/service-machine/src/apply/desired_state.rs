@@ -3,19 +3,16 @@
 //!
 //! Do not reword the event texts: they are replicated state (see [`mod@machine::apply`]).
 
-use std::collections::BTreeSet;
-use std::rc::Rc;
-
 use types::limits;
 
+use super::version::Origin;
 use super::{Edit, allocated, require_found};
 use crate::command::{Apply, Remove, Restart, Rollback, Scale, SetDesired, SetInstanceIntent};
 use crate::guard::action;
 use crate::managed::{ManagingResource, Requester, Verdict};
-use crate::record::TRAFFIC;
 use crate::secret::rejected_rotation;
-use crate::{Desired, Family, InstanceIntent, InstanceState, Spec, Version, read};
-use machine::apply::{CommandError, kv_write, refusal, refusal_with_detail};
+use crate::{Desired, Family, InstanceIntent, InstanceState, ServiceRecords, Version, read};
+use machine::apply::{CommandError, refusal, refusal_with_detail};
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
 
 impl Edit<'_, '_> {
@@ -65,157 +62,36 @@ impl Edit<'_, '_> {
         if let Some(refusal) = request.check_preconditions(self.stored.is_some().then_some(desired)) {
             return Err(refusal.into());
         }
-        let number = match self.check_spec(&request.spec) {
-            Ok(()) => {
-                if self.stored.is_none() {
-                    self.load_volumes(&request.spec);
-                }
-                let reason = match request.rotation.as_str() {
-                    "" => "applied".to_owned(),
-                    rotation => format!("applied for {rotation}"),
-                };
-                self.new_version(request.spec.clone(), request.principal.clone(), &reason)?
-            }
+        match self.apply_spec(request) {
             Err(CommandError::Refused(refusal)) if !request.rotation.is_empty() && self.stored.is_some() => {
                 let text = rejected_rotation(&request.rotation, &refusal.text);
                 self.record_event(0, "", "", &text);
                 self.service.rotation_error = text;
-                desired
             }
-            Err(error) => return Err(error),
-        };
-        Ok(allocated(number, self.service.generation + 1))
+            result => result?,
+        }
+        Ok(allocated(self.service.version, self.service.generation + 1))
     }
 
-    fn check_spec(&mut self, spec: &Spec) -> Result<(), CommandError> {
-        if let Some(error) = spec.validate().first() {
+    fn apply_spec(&mut self, request: &Apply) -> Result<(), CommandError> {
+        if let Some(error) = request.spec.validate().first() {
             return Err(refusal(RefusalKind::Invalid, error.to_string()).into());
         }
         if self.stored.is_some() {
-            self.check_same_kind(spec)?;
-            self.check_change(spec, self.service.scaled, false)?;
+            self.check_same_kind(&request.spec)?;
+        } else {
+            self.load_volumes(&request.spec);
         }
-        let bytes = prost::Message::encoded_len(spec) as u64;
-        kv_write::check_quota(self.context.metadata(self.space)?, bytes)?;
-        Ok(())
-    }
-
-    fn new_version(&mut self, spec: Spec, principal: String, reason: &str) -> Result<u64, CommandError> {
-        self.service.last.version += 1;
-        let number = self.service.last.version;
+        let reason = match request.rotation.as_str() {
+            "" => "applied".to_owned(),
+            rotation => format!("applied for {rotation}"),
+        };
         let version = Version {
-            number,
-            spec,
-            created_wall_ms: self.context.state.wall_ms,
-            principal,
+            spec: request.spec.clone(),
+            principal: request.principal.clone(),
+            ..Version::default()
         };
-        self.put(Family::Version.key(number), &version);
-        self.specs.insert(number, Some(Rc::new(version.spec.clone())));
-        self.set_desired_version(&version, reason)?;
-        self.prune_versions()?;
-        Ok(number)
-    }
-
-    /// Makes the desired settings with the template of `stable` the desired version.
-    pub(super) fn restore_template(&mut self, stable: Version, reason: &str) -> Result<(), CommandError> {
-        let text = || {
-            format!(
-                "the desired settings do not fit the template of version {}",
-                stable.number
-            )
-        };
-        let spec = self.desired_spec()?.with_template_of(&stable.spec);
-        let spec = spec.ok_or_else(|| refusal(RefusalKind::Invalid, text()))?;
-        let retained = read::versions(&self.context.overlay, self.space)?;
-        let reason_for_new = format!(
-            "the template of version {} with the settings of version {}",
-            stable.number, self.service.version
-        );
-        match retained
-            .iter()
-            .chain([&stable])
-            .rfind(|version| version.spec == spec)
-        {
-            Some(version) => self.set_desired_version(version, reason),
-            None => self
-                .new_version(spec, stable.principal.clone(), &reason_for_new)
-                .map(drop),
-        }
-    }
-
-    /// Records whether the version that stops being desired has become stable.
-    fn note_if_unproven(&mut self, number: u64) -> Result<(), CommandError> {
-        let Some(spec) = self.spec(number)?.filter(|_| self.has_rollouts()) else {
-            return Ok(());
-        };
-        let is_stable = self.is_stable(&spec)?;
-        // A rollback that is abandoned takes nothing from what its version has proven.
-        let is_new = number > self.service.status.last_good;
-        match self.service.unproven.binary_search(&number) {
-            Ok(index) if is_stable => drop(self.service.unproven.remove(index)),
-            Err(index) if !is_stable && is_new => self.service.unproven.insert(index, number),
-            _ => {}
-        }
-        Ok(())
-    }
-
-    pub(super) fn set_desired_version(
-        &mut self,
-        version: &Version,
-        reason: &str,
-    ) -> Result<(), CommandError> {
-        let from = self.service.version;
-        let to = version.number;
-        self.note_if_unproven(from)?;
-        self.service.version = to;
-        self.service.rotation_error.clear();
-        // A component that is removed and added again starts empty.
-        if let Some(restore) = &mut self.service.restore {
-            restore
-                .components
-                .retain(|name| version.spec.component(name).is_some());
-        }
-        self.record_event(0, &format!("version {from}"), &format!("version {to}"), reason);
-        let traffic = &version.spec.published_traffic();
-        if read::traffic(&self.context.overlay, self.space)?.as_ref() != Some(traffic) {
-            self.put(TRAFFIC.into(), traffic);
-        }
-        Ok(())
-    }
-
-    /// Removes old versions, except those that are in use or are a rollback target.
-    fn prune_versions(&mut self) -> Result<(), CommandError> {
-        let overlay = &self.context.overlay;
-        let space = self.space;
-        let old = self.service.last.version.saturating_sub(limits::SERVICE_VERSIONS);
-        let numbers = read::versions(overlay, space)?
-            .into_iter()
-            .map(|version| version.number);
-        let mut unused: BTreeSet<u64> = numbers.filter(|number| *number <= old).collect();
-        // This saves reading every instance.
-        if unused.is_empty() {
-            return Ok(());
-        }
-        let status = &self.service.status;
-        let rollout = status
-            .rollout
-            .iter()
-            .flat_map(|rollout| [rollout.from, rollout.to]);
-        let instances = read::instances(overlay, space)?
-            .into_iter()
-            .map(|instance| instance.version);
-        let groups = read::groups(overlay, space)?
-            .into_iter()
-            .map(|group| group.version);
-        let targets = rollout.chain([self.service.version, status.serving, status.last_good]);
-        for number in instances.chain(groups).chain(targets) {
-            unused.remove(&number);
-        }
-        for number in &unused {
-            self.remove(Family::Version.key(*number));
-        }
-        self.service.unproven.retain(|number| !unused.contains(number));
-        Ok(())
+        self.set_desired_version(version, Origin::File, &reason)
     }
 
     pub(super) fn set_desired(
@@ -249,8 +125,6 @@ impl Edit<'_, '_> {
         check_instances(request.instances.unwrap_or(0))?;
         if self.service.scaled != request.instances {
             self.check_no_components("`scale` without a component")?;
-            let spec = self.desired_spec()?;
-            self.check_change(&spec, request.instances, false)?;
             let text =
                 |scaled: Option<u32>| scaled.map_or("as specified".to_owned(), |n| format!("{n} instances"));
             let from = text(self.service.scaled);
@@ -261,42 +135,15 @@ impl Edit<'_, '_> {
         Ok(CommandResult::Empty(Empty {}))
     }
 
-    /// The stable version. If that is the desired one and has changed only settings, it is the one before.
-    fn default_rollback(&mut self) -> Result<u64, CommandError> {
-        let stable = self.service.status.last_good;
-        if !self.has_rollouts() || stable != self.service.version || stable != self.service.last.version {
-            return Ok(stable);
-        }
-        // An equal one is an earlier attempt at the same update.
-        let desired = self.spec(stable)?;
-        let previous = self
-            .spec(stable - 1)?
-            .filter(|previous| previous.components.is_empty() && Some(previous) != desired.as_ref());
-        let has_same_template = previous.map(|previous| self.is_stable(&previous)).transpose()?;
-        Ok(if has_same_template == Some(true) {
-            stable - 1
-        } else {
-            stable
-        })
-    }
-
     pub(super) fn rollback(&mut self, request: &Rollback) -> Result<CommandResult, CommandError> {
         self.check_not_deleted()?;
-        let number = match (request.version, self.default_rollback()?) {
-            (0, good) if good == 0 || good == self.service.version => {
-                let text = "the desired version is the last good one, or none is good yet; specify the version to roll back to";
-                return Err(refusal(RefusalKind::Stale, text).into());
-            }
-            (0, good) => good,
-            (number, _) => number,
+        let versions = ServiceRecords {
+            service: self.service.clone(),
+            versions: read::versions(&self.context.overlay, self.space)?,
+            ..ServiceRecords::default()
         };
-        let stored = read::version(&self.context.overlay, self.space, number);
-        let version = require_found("version", number, stored)?;
-        if number != self.service.version {
-            self.check_return(number)?;
-            self.check_change(&version.spec, self.service.scaled, false)?;
-            self.set_desired_version(&version, "rolled back")?;
-        }
+        let number = versions.rollback_target_in(request.version, self.has_rollouts())?;
+        self.return_to(number)?;
         Ok(allocated(number, self.service.generation))
     }
 
@@ -312,8 +159,6 @@ impl Edit<'_, '_> {
             return Err(refusal_with_detail(RefusalKind::Invalid, text, current as i64).into());
         }
         if request.restarts == current + 1 {
-            let spec = self.desired_spec()?;
-            self.check_change(&spec, self.service.scaled, true)?;
             self.service.restarts = request.restarts;
             self.record_event(0, "", "", "to be restarted");
         }
@@ -339,10 +184,7 @@ impl Edit<'_, '_> {
             match intent {
                 InstanceIntent::Same => {}
                 InstanceIntent::Offline => self.require_permit(&instance, action::PAUSE),
-                InstanceIntent::Gone => {
-                    self.check_removal(&instance)?;
-                    self.require_permit(&instance, action::REMOVE);
-                }
+                InstanceIntent::Gone => self.require_permit(&instance, action::REMOVE),
             }
             instance.set_intent(intent);
             // An explicit request resets the instance's restart budget.
@@ -387,12 +229,11 @@ impl Edit<'_, '_> {
                 return Err(refusal(RefusalKind::Stale, text).into());
             }
             self.check_no_components("`instance remove`")?;
-            self.check_removal(&instance)?;
-            self.scale_down_by_one(id)?;
             self.require_permit(&instance, action::REMOVE);
             instance.set_intent(InstanceIntent::Gone);
             instance.removed_permanently = true;
             self.put(Family::Instance.key(id), &instance);
+            self.scale_down_by_one(id)?;
             self.record_event(id, "", "", "removed");
         }
         let desired = self.service.scaled.unwrap_or(self.service.status.instances);
@@ -413,6 +254,8 @@ impl Edit<'_, '_> {
             return self.scale(&Scale { instances }).map(drop);
         }
         if current == min {
+            // A hazard says more, and is what earlier releases have answered.
+            self.check_command()?;
             let text =
                 format!("cannot scale below instances.min ({min}); lower it or scale the service manually");
             return Err(refusal_with_detail(RefusalKind::Stale, text, min.into()).into());

@@ -6,9 +6,10 @@ use super::{Edit, allocated, require_found};
 use crate::command::Switchover;
 use crate::group::RolePhase;
 use crate::record::SERVICE;
+use crate::safety::GroupState;
 use crate::workload::{Election, REPLICA, Roles, hook};
 use crate::{
-    Desired, Group, GroupId, GroupStep, Instance, InstanceState, Phase, Reconcile, Spec, instance_name, read,
+    Desired, Group, GroupId, GroupStep, Instance, InstanceState, Phase, Reconcile, instance_name, read,
 };
 use machine::apply::{CommandError, refusal};
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
@@ -31,7 +32,7 @@ impl Edit<'_, '_> {
             let is_empty = terminates && read::groups(&self.context.overlay, self.space)?.is_empty();
             self.change_service(step, is_empty && request.groups.is_empty())?;
         }
-        self.change_volumes(&request.volumes, &request.removed_volumes);
+        self.change_volumes(&request.volumes, &request.removed_volumes)?;
         self.update_plans(&request.plans)?;
         // The owner relies on exactly one new generation per step to keep its copy of the records current.
         self.records.insert(SERVICE.into(), Some(encode(&self.service)));
@@ -71,6 +72,15 @@ impl Edit<'_, '_> {
             return Err(refusal(RefusalKind::Invalid, text).into());
         }
         let mut instances = self.members(&stored)?;
+        let old = GroupState {
+            id: next.id.clone(),
+            record: Some(&stored),
+            instances: instances.values().collect(),
+            ..GroupState::default()
+        };
+        if !self.admits_step(old, Some(&next), &request.instances, &request.removed)? {
+            return Ok(());
+        }
         let endpoints = self.endpoints(&instances, &stored.status)?;
         self.change_instances(&mut instances, &request.removed, &request.instances)?;
         self.change_endpoints(&endpoints, &instances, &next.status)?;
@@ -182,51 +192,6 @@ impl Edit<'_, '_> {
         );
         self.put(id.key(), &group);
         Ok(CommandResult::Empty(Empty {}))
-    }
-
-    /// Rejects a spec that newly asks for older data than a group has.
-    pub(super) fn check_data_versions(&self, old: &Spec, new: &Spec) -> Result<(), CommandError> {
-        let data_version = |spec: &Spec, name: &str| spec.part(name).map_or(0, |part| part.data_version);
-        let is_changed = |name: &str| ![0, data_version(old, name)].contains(&data_version(new, name));
-        if !new.components.iter().any(|component| is_changed(&component.name)) {
-            return Ok(());
-        }
-        self.check_not_upgraded(|group| {
-            is_changed(&group.id.component) && data_version(new, &group.id.component) < group.data_version
-        })
-    }
-
-    /// Rejects the return to a version from before an upgrade of the data.
-    pub(super) fn check_return(&self, version: u64) -> Result<(), CommandError> {
-        self.check_not_upgraded(|group| version < group.upgraded_by)?;
-        self.check_keeps_tls(version)
-    }
-
-    /// Fails if a return to a version would take TLS away. See [`crate::ServiceRecords::requires_tls_beyond`].
-    pub(super) fn check_keeps_tls(&self, version: u64) -> Result<(), CommandError> {
-        let records = read::service_records(&self.context.overlay, self.space)?;
-        let losing = records
-            .as_ref()
-            .and_then(|records| records.requires_tls_beyond(&records.version(version)?.spec));
-        let Some(component) = losing else {
-            return Ok(());
-        };
-        let text = format!(
-            "version {version} runs component {component} without TLS, which it now requires; apply a file instead"
-        );
-        Err(refusal(RefusalKind::Stale, text).into())
-    }
-
-    fn check_not_upgraded(&self, is_newer: impl Fn(&Group) -> bool) -> Result<(), CommandError> {
-        let groups = read::groups(&self.context.overlay, self.space)?;
-        let Some(group) = groups.into_iter().find(is_newer) else {
-            return Ok(());
-        };
-        let text = format!(
-            "the data of {} has version {}, and cannot go back; restore an earlier backup as a new service",
-            group.id, group.data_version
-        );
-        Err(refusal(RefusalKind::Stale, text).into())
     }
 }
 

@@ -147,6 +147,8 @@ impl Edit<'_, '_> {
         let action = self.plan_action(request)?;
         let version = self.service.version;
         let result = self.control_plan(request)?;
+        // As for any other command, a hazard comes before a denial.
+        self.check_command()?;
         match action.filter(|_| self.has_changes()) {
             _ if self.service.version != version => self.check_rollback()?,
             Some(action) => self.require(|gate, caller| gate.request(action, caller))?,

@@ -147,7 +147,7 @@ impl Edit<'_, '_> {
         match existing.state() {
             OperationState::Running => {
                 if existing.kind == crate::change::PlanKind::Update.name() {
-                    self.check_keeps_tls(self.service.status.last_good)?;
+                    self.check_cancellation(id)?;
                 }
                 let next = Operation {
                     state: OperationState::Cancelling as i32,

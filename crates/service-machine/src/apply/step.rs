@@ -23,6 +23,7 @@ use super::desired_state::check_instances;
 use super::{Edit, allocated, require_found, truncate_text};
 use crate::command::{Claim, Step};
 use crate::record::LOAD;
+use crate::safety::GroupState;
 use crate::{Desired, Endpoint, Family, Instance, InstanceState, Owner, Phase, Status, read};
 use machine::apply::{CommandError, refusal, refusal_with_detail};
 use machine::outcome::{CommandResult, Empty, Refusal, RefusalKind};
@@ -92,7 +93,13 @@ impl Edit<'_, '_> {
             instances.insert(instance.id, instance);
         }
         let endpoints = self.endpoints(&instances, &self.service.status.clone())?;
-        self.change_instances(&mut instances, &request.removed, &request.instances)?;
+        let stored = GroupState {
+            instances: instances.values().collect(),
+            ..GroupState::default()
+        };
+        if self.admits_step(stored, None, &request.instances, &request.removed)? {
+            self.change_instances(&mut instances, &request.removed, &request.instances)?;
+        }
         self.change_service(request, instances.is_empty())?;
         self.change_endpoints(&endpoints, &instances, &self.service.status.clone())?;
         Ok(CommandResult::Empty(Empty {}))
@@ -140,14 +147,7 @@ impl Edit<'_, '_> {
             self.put(LOAD.into(), load);
         }
         if request.version != 0 {
-            let existing = read::version(&self.context.overlay, self.space, request.version);
-            let version = require_found("version", request.version, existing)?;
-            let reason = "the newer one was taken back";
-            if request.keeps_settings {
-                self.restore_template(version, reason)?;
-            } else {
-                self.set_desired_version(&version, reason)?;
-            }
+            self.take_back(request)?;
         }
         Ok(())
     }

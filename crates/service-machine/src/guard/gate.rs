@@ -186,7 +186,7 @@ impl Gate {
 
     /// Checks a request to return from `old` to the stable spec `new`. The settings that return with it need their `allow`,
     /// but no freeze applies to them.
-    pub(crate) fn request_rollback(&self, old: &Spec, new: &Spec, initiator: &Initiator) -> Verdict {
+    pub fn request_rollback(&self, old: &Spec, new: &Spec, initiator: &Initiator) -> Verdict {
         let verdict = self
             .request_guard(old, new, initiator)
             .and(self.request(action::ROLLBACK, initiator));

@@ -37,6 +37,7 @@ mod external;
 mod faults;
 mod fork;
 mod guard;
+mod hazards;
 mod hosts;
 mod identity;
 mod isolation;

@@ -3,20 +3,21 @@
 //! A hook takes effect some time after it starts. Like a real process, it does so even if its agent has died or
 //! stopped waiting, unless it is killed first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent::{CommandRunner, CommandSpec, OutputSink};
 use async_trait::async_trait;
 use checker::database::{Database, Loss, Role};
+use checker::ledger::Ledger;
 use env::Env;
 use parking_lot::Mutex;
 use proto::driver::LaunchRequest;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::requests::DATABASE;
+use super::requests::{DATABASE, Member};
 use crate::client::ClientContext;
 use crate::hosts::{Exit, Program};
 
@@ -27,7 +28,7 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(8);
 
 type Environment = BTreeMap<String, String>;
 
-/// The database of one group, on all hosts.
+/// The databases of all shards, on all hosts.
 pub struct DatabaseProgram {
     /// Whether only members can connect to members. The silence of its agent then deposes a primary that still serves.
     pub is_firewalled: bool,
@@ -36,19 +37,32 @@ pub struct DatabaseProgram {
 }
 
 struct State {
-    database: Database,
+    ledger: Ledger<u32>,
+    acks: u32,
+    /// Whether the loss of any write is excused.
+    may_lose: bool,
+    /// The shard of each member.
+    members: BTreeMap<u64, u32>,
+    shards: BTreeMap<u32, Shard>,
     /// The members by address.
     addresses: BTreeMap<String, u64>,
     hooks: Vec<RunningHook>,
     /// Until when each replica copies nothing.
     stalled: BTreeMap<u64, Instant>,
-    /// When a member last had a role.
-    active_at: Instant,
-    /// The highest term that a client has read.
-    term: u64,
     healed: bool,
-    /// The number of acknowledged writes when the faults ended.
-    acknowledged_before: usize,
+}
+
+/// What is known about a shard besides its data.
+#[derive(Default)]
+struct Shard {
+    /// When a member last had a role.
+    active_at: Option<Instant>,
+    /// The latest term that a client has read.
+    term: u64,
+    /// Whether it has given its rows to the first shard.
+    is_emptied: bool,
+    /// The last acknowledged write when the faults ended.
+    acknowledged_before: Option<u64>,
 }
 
 struct RunningHook {
@@ -63,14 +77,15 @@ impl DatabaseProgram {
     /// Creates a database in which `acks` replicas acknowledge each write.
     pub fn new(acks: u32, context: &ClientContext) -> DatabaseProgram {
         let state = State {
-            database: Database::new(acks),
+            ledger: Ledger::default(),
+            acks,
+            may_lose: acks == 0 && !context.fault_free,
+            members: BTreeMap::new(),
+            shards: BTreeMap::new(),
             addresses: BTreeMap::new(),
             hooks: Vec::new(),
             stalled: BTreeMap::new(),
-            active_at: Instant::now(),
-            term: 0,
             healed: context.fault_free,
-            acknowledged_before: 0,
         };
         DatabaseProgram {
             is_firewalled: false,
@@ -98,86 +113,113 @@ impl DatabaseProgram {
     fn tick(&self, state: &mut State, now: Instant) {
         let due: Vec<RunningHook> = state.hooks.extract_if(.., |hook| hook.due <= now).collect();
         for hook in due {
+            if state.is_handing_off(&hook) {
+                state.hooks.push(hook);
+                continue;
+            }
             // Fails if the agent is no longer waiting.
             let _ = hook
                 .result
                 .send(state.apply_hook(hook.instance, &hook.environment));
         }
-        for id in state.database.running() {
+        for Member { shard, id } in state.running() {
             if state.role(id) != Some(Role::Fenced) {
-                state.active_at = now;
+                state.shards.entry(shard).or_default().active_at = Some(now);
             }
+            let database = state.ledger.shard(&shard);
             if !state.healed && self.once_in(100) {
                 state.stalled.insert(id, now + self.delay(2000));
                 if self.once_in(4) {
-                    state.database.unlink(id);
+                    database.unlink(id);
                 }
             }
             if state.stalled.get(&id).is_none_or(|until| *until <= now) {
-                state.database.replicate(id, 50);
+                database.replicate(id, 50);
             }
             if self.once_in(2) {
-                state.database.write(id);
+                database.write(id);
             }
         }
     }
 
     /// Stops injecting faults.
     pub fn heal(&self) {
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         if !std::mem::replace(&mut state.healed, true) {
-            state.acknowledged_before = state.database.acknowledged().len();
+            for (shard, database) in &state.ledger.shards {
+                let last = database.acknowledged().last().copied();
+                state.shards.entry(*shard).or_default().acknowledged_before = last;
+            }
         }
     }
 
-    /// Records a term that the controllers have reported.
-    pub fn observe_term(&self, term: u64) {
+    /// Records the terms that the controllers have reported.
+    pub fn observe_terms(&self, terms: &[(u32, u64)]) {
         let mut state = self.state.lock();
-        state.term = state.term.max(term);
+        for (number, term) in terms {
+            let shard = state.shards.entry(*number).or_default();
+            // Any other shard can start again.
+            shard.term = if *number == 0 {
+                shard.term.max(*term)
+            } else {
+                *term
+            };
+        }
     }
 
     /// Returns the running members that consider themselves primary.
     pub fn primaries(&self) -> Vec<u64> {
         let state = self.state.lock();
-        let mut running = state.database.running();
-        running.retain(|id| matches!(state.role(*id), Some(Role::Primary(_))));
+        let running = state.running().into_iter().map(|member| member.id);
         running
+            .filter(|id| matches!(state.role(*id), Some(Role::Primary(_))))
+            .collect()
+    }
+
+    fn pick(&self, members: &[Member]) -> Option<Member> {
+        let index = self.env.rng.between(0, members.len().max(1) as u64);
+        members.get(index as usize).copied()
     }
 
     /// Picks a running member, and prefers a primary.
-    pub fn pick_member(&self) -> Option<u64> {
+    pub fn pick_member(&self) -> Option<Member> {
         let primaries = self.primaries();
-        let primary = primaries.first();
-        let running = self.state.lock().database.running();
-        let any = running.get(self.env.rng.between(0, running.len().max(1) as u64) as usize);
-        primary.filter(|_| self.once_in(3)).or(any).copied()
+        let mut running = self.state.lock().running();
+        if !primaries.is_empty() && self.once_in(3) {
+            running.retain(|member| primaries.contains(&member.id));
+        }
+        self.pick(&running)
     }
 
-    /// If the failover is blocked, returns the member that a well-informed operator would promote, and accepts
+    /// If a failover is blocked, returns the member that a well-informed operator would promote, and accepts
     /// that the promotion may lose writes. The member could crash before the request arrives.
-    pub fn forced_candidate(&self) -> Option<u64> {
+    pub fn forced_candidate(&self) -> Option<Member> {
         let mut state = self.state.lock();
-        if state.term == 0 || state.active_at.elapsed() < BLOCKED_AFTER {
-            return None;
-        }
-        let mut complete = state.database.running();
-        complete.retain(|id| state.database.is_complete(*id));
-        let candidate = *complete.get(self.env.rng.between(0, complete.len().max(1) as u64) as usize)?;
-        let term = state.term;
-        state.database.force(term);
+        let mut candidates = state.running();
+        candidates.retain(|member| {
+            let is_blocked = |shard: &Shard| {
+                shard.term != 0 && shard.active_at.is_none_or(|at| at.elapsed() >= BLOCKED_AFTER)
+            };
+            state.shards.get(&member.shard).is_some_and(is_blocked)
+                && (state.may_lose || state.ledger.shards[&member.shard].is_complete(member.id))
+        });
+        let candidate = self.pick(&candidates)?;
+        let term = state.shards[&candidate.shard].term;
+        state.ledger.shard(&candidate.shard).force(term);
         Some(candidate)
     }
 
     /// Describes each loss of acknowledged writes.
     pub fn violations(&self) -> Vec<String> {
-        self.state.lock().database.violations().to_vec()
+        self.state.lock().ledger.violations()
     }
 
-    /// Describes why the database is not yet serving with this primary, or returns `None` if it is.
-    pub fn convergence_gap(&self, primary: u64) -> Option<String> {
-        let state = self.state.lock();
-        let database = &state.database;
-        if database.acknowledged().len() <= state.acknowledged_before || !database.is_complete(primary) {
+    /// Describes why a shard is not yet serving with this primary, or returns `None` if it is.
+    pub fn convergence_gap(&self, shard: u32, primary: u64) -> Option<String> {
+        let state = &mut *self.state.lock();
+        let before = state.shards.entry(shard).or_default().acknowledged_before;
+        let database = state.ledger.shard(&shard);
+        if database.acknowledged().last().copied() <= before || !database.is_complete(primary) {
             return Some(format!(
                 "member {primary} lacks writes, or has acknowledged none since the faults"
             ));
@@ -197,7 +239,7 @@ impl DatabaseProgram {
         let instance = environment.get("HOLDFAST_INSTANCE")?.parse().ok()?;
         let is_faulty = !self.state.lock().healed;
         if !environment.contains_key("HOLDFAST_HOOK") {
-            let output = self.state.lock().probe(instance);
+            let output = self.state.lock().probe(instance, environment);
             sleep(self.delay(if is_faulty && self.once_in(50) { 3000 } else { 20 })).await;
             return output;
         }
@@ -216,12 +258,58 @@ impl DatabaseProgram {
 }
 
 impl State {
-    fn role(&self, id: u64) -> Option<Role> {
-        Some(self.database.status(id)?.role)
+    fn running(&self) -> Vec<Member> {
+        let shards = self.ledger.shards.iter();
+        let members = shards.flat_map(|(&shard, database)| {
+            database.running().into_iter().map(move |id| Member { shard, id })
+        });
+        members.collect()
     }
 
-    fn probe(&self, id: u64) -> Option<String> {
-        let status = self.database.status(id)?;
+    fn database(&self, id: u64) -> Option<&Database> {
+        self.ledger.shards.get(self.members.get(&id)?)
+    }
+
+    fn role(&self, id: u64) -> Option<Role> {
+        Some(self.database(id)?.status(id)?.role)
+    }
+
+    fn start(&mut self, Member { shard, id }: Member) {
+        self.members.insert(id, shard);
+        let database = self.ledger.shard(&shard);
+        database.start(id);
+        database.configure(id, self.acks);
+        database.excuse(id, self.may_lose);
+    }
+
+    /// Ends a shard that has had a primary, because another of its number is being bootstrapped. The new members stay.
+    fn start_again(&mut self, shard: u32) {
+        let database = self.ledger.shard(&shard);
+        let mut new = BTreeSet::from_iter(database.running());
+        new.retain(|id| database.status(*id).is_some_and(|status| status.empty));
+        self.ledger.give_up(&shard, self.may_lose);
+        self.ledger.end_shards(|other| *other != shard);
+        self.shards.remove(&shard);
+        new.into_iter().for_each(|id| self.start(Member { shard, id }));
+    }
+
+    /// Whether a hook is `shard_remove`, and the first shard has yet to acknowledge the rows.
+    fn is_handing_off(&mut self, hook: &RunningHook) -> bool {
+        let is_removal = hook.environment["HOLDFAST_HOOK"] == "shard_remove";
+        is_removal
+            && self.role(hook.instance).is_some()
+            && !hook.result.is_closed()
+            && !self.ledger.hand_off(&self.members[&hook.instance], &0)
+    }
+
+    fn probe(&mut self, id: u64, environment: &Environment) -> Option<String> {
+        let status = self.database(id)?.status(id)?;
+        let shard = self.members[&id];
+        let is_wanted = shard < environment.get("HOLDFAST_SHARDS")?.parse().ok()?;
+        // Its removal may have been taken back.
+        if is_wanted && !self.shards.entry(shard).or_default().is_emptied {
+            self.ledger.open(&shard);
+        }
         let role = match status.role {
             Role::Fenced => "none".to_owned(),
             Role::Primary(_) => "primary".to_owned(),
@@ -238,20 +326,29 @@ impl State {
 
     /// Applies a hook. Returns `None` if it fails.
     fn apply_hook(&mut self, id: u64, environment: &Environment) -> Option<()> {
-        self.database.status(id)?;
+        let is_empty = self.database(id)?.status(id)?.empty;
+        let shard = self.members[&id];
+        let name = environment.get("HOLDFAST_HOOK")?.as_str();
+        if name == "bootstrap" && is_empty && shard != 0 && self.shards.get(&shard)?.active_at.is_some() {
+            self.start_again(shard);
+        }
         let member = |prefix: &str| {
             let host = environment.get(&format!("{prefix}_HOST"))?;
             let port = environment.get(&format!("{prefix}_PORT"))?;
             self.addresses.get(&format!("{host}:{port}")).copied()
         };
-        match (environment.get("HOLDFAST_HOOK")?.as_str(), member("MEMBER")) {
-            ("bootstrap", _) => self.database.bootstrap(id),
-            ("fence", _) => self.database.fence(id),
-            ("promote", _) => self
-                .database
-                .promote(id, environment.get("HOLDFAST_TERM")?.parse().ok()?),
-            ("follow", _) => self.database.follow(id, member("PRIMARY")?),
-            ("member_leave", Some(leaver)) => self.database.exclude(id, leaver),
+        let database = self.ledger.shard(&shard);
+        match (name, member("MEMBER")) {
+            ("bootstrap", _) => database.bootstrap(id),
+            ("fence", _) => database.fence(id),
+            ("promote", _) => database.promote(id, environment.get("HOLDFAST_TERM")?.parse().ok()?),
+            ("follow", _) => database.follow(id, member("PRIMARY")?),
+            ("member_leave", Some(leaver)) => database.exclude(id, leaver),
+            ("shard_add", _) => self.shards.entry(shard).or_default().is_emptied = false,
+            ("shard_remove", _) => {
+                self.ledger.hand_off(&shard, &0).then_some(())?;
+                self.shards.entry(shard).or_default().is_emptied = true;
+            }
             _ => {}
         }
         Some(())
@@ -267,7 +364,8 @@ impl Program for DatabaseProgram {
         );
         let mut state = self.state.lock();
         state.addresses.insert(address, id);
-        state.database.start(id);
+        let shard = request.environment["HOLDFAST_SHARD"].parse().expect("a number");
+        state.start(Member { shard, id });
     }
 
     fn accepts(&self, address: &str) -> bool {
@@ -289,7 +387,9 @@ impl Program for DatabaseProgram {
             3 if matches!(state.role(instance), Some(Role::Replica(_))) => Loss::Tail,
             _ => Loss::Nothing,
         };
-        state.database.crash(instance, loss);
+        if let Some(shard) = state.members.get(&instance).copied() {
+            state.ledger.shard(&shard).crash(instance, loss);
+        }
     }
 }
 

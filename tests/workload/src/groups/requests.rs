@@ -17,7 +17,9 @@ use crate::hosts::{self, DRIVER};
 /// The name of the service, of its only component, and of that component's port.
 pub const DATABASE: &str = "db";
 /// The hooks that the database has.
-const HOOKS: [&str; 6] = [
+const HOOKS: [&str; 8] = [
+    "shard_add",
+    "shard_remove",
     "bootstrap",
     "member_join",
     "member_leave",
@@ -30,18 +32,25 @@ const HOOKS: [&str; 6] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Reads the group's state.
+    /// Reads the state of the groups.
     Topology,
     /// Applies a version.
     Apply(Version),
-    /// Makes an instance the primary, or with 0 the most advanced replica.
-    Switchover(u64),
+    /// Makes an instance the primary, or with the id 0 the most advanced replica.
+    Switchover(Member),
     /// Makes an instance the primary of a group whose failover is blocked.
-    ForceSwitchover(u64),
+    ForceSwitchover(Member),
     /// Replaces an instance by a new one with an empty volume.
     Replace(u64),
     /// Drains the host with this number, and stops draining all others.
     Drain(Option<u64>),
+}
+
+/// An instance, with its shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub shard: u32,
+    pub id: u64,
 }
 
 /// A response in the `groups` workload.
@@ -50,8 +59,8 @@ pub enum Request {
 pub enum Response {
     /// The change was accepted.
     Done,
-    /// The group's term, and its primary or 0.
-    Topology { term: u64, primary: u64 },
+    /// The term of each shard, by its number.
+    Topology { terms: Vec<(u32, u64)> },
 }
 
 /// The parts of the service's spec that vary.
@@ -59,7 +68,9 @@ pub enum Response {
 pub struct Version {
     /// A change of this number restarts all instances.
     pub number: u64,
-    /// The size of the group.
+    /// The number of groups.
+    pub shards: u32,
+    /// The size of each group.
     pub instances: u32,
     /// The number of replicas that acknowledge each write.
     pub acks: u32,
@@ -130,6 +141,7 @@ impl Version {
         let component = v1::Component {
             name: DATABASE.to_owned(),
             spec: Some(self.component()),
+            shards: self.shards,
             ..v1::Component::default()
         };
         v1::ApplyServiceRequest {
@@ -152,10 +164,10 @@ pub fn service() -> v1::ServiceRequest {
     }
 }
 
-/// Reads the group's state, which is the default until the group exists.
-pub async fn topology(channel: Channel) -> Result<v1::GroupInfo, Status> {
-    let mut topology = GroupsClient::new(channel).topology(service()).await?.into_inner();
-    Ok(topology.groups.pop().unwrap_or_default())
+/// Reads the state of the groups that exist.
+pub async fn topology(channel: Channel) -> Result<Vec<v1::GroupInfo>, Status> {
+    let topology = GroupsClient::new(channel).topology(service()).await?;
+    Ok(topology.into_inner().groups)
 }
 
 /// Executes a request.
@@ -163,8 +175,9 @@ pub async fn perform(channel: Channel, request: &Request) -> Result<Response, St
     let v1::ServiceRequest { namespace, name } = service();
     match request {
         Request::Topology => {
-            let v1::GroupInfo { term, primary, .. } = topology(channel).await?;
-            return Ok(Response::Topology { term, primary });
+            let groups = topology(channel).await?;
+            let terms = groups.iter().map(|group| (group.shard, group.term)).collect();
+            return Ok(Response::Topology { terms });
         }
         Request::Apply(version) => drop(ServicesClient::new(channel).apply(version.request()).await?),
         Request::Switchover(to) | Request::ForceSwitchover(to) => {
@@ -172,11 +185,11 @@ pub async fn perform(channel: Channel, request: &Request) -> Result<Response, St
                 namespace,
                 name,
                 component: DATABASE.to_owned(),
-                shard: 0,
+                shard: to.shard,
             };
             let request = v1::SwitchoverRequest {
                 group: Some(group),
-                to: *to,
+                to: to.id,
                 force: matches!(request, Request::ForceSwitchover(_)),
             };
             GroupsClient::new(channel).switchover(request).await?;

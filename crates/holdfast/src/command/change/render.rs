@@ -71,9 +71,11 @@ pub fn plan(output: &Output, plan: &v1::ChangePlan) -> String {
         ("ended", time(plan.ended_wall_ms)),
         ("steps", steps),
     ];
+    let order = plan.order.iter().map(|order| ("order", order.clone()));
     let limits = plan.limits.iter().map(|limit| ("limit", limit.clone()));
     let rows = fields
         .into_iter()
+        .chain(order)
         .chain(limits)
         .filter(|(_, value)| !value.is_empty());
     let rows = rows.map(|(name, value)| {

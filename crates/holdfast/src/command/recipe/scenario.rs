@@ -11,8 +11,9 @@ use spec::recipe::Recipe;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::cluster::{self, Cluster};
+use super::combination::{Fields, SPARE_HOSTS};
 use super::service_file::ServiceFile;
-use super::steps::{Outcome, Run};
+use super::steps::{Outcome, Run, Step};
 use super::writer::Writer;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, time};
@@ -23,6 +24,7 @@ Examples:
   holdfast recipe test postgres
   holdfast recipe test postgres --set 'bin=\"/opt/postgresql-18/bin\"' --set 'user=\"\"'
   holdfast recipe test ./my-recipe --keep
+  holdfast recipe test redis --sequences 50
 
 It starts a controller and agents on this machine, on loopback addresses, and needs the database's programs. Unless you
 are root, clear the recipe's `user`. Power loss kills processes, but keeps what they have written without syncing.
@@ -37,6 +39,12 @@ pub struct Args {
     /// Run the instances as Pods in the namespace of this kubeconfig's context; --set must give a `kubernetes.image`
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
+    /// Instead of the fixed steps, run this many random sequences of combined edits, commands and faults
+    #[arg(long, value_name = "COUNT", conflicts_with = "kubeconfig", value_parser = clap::value_parser!(u32).range(1..))]
+    sequences: Option<u32>,
+    /// Seed of the first sequence; each further one has the next number
+    #[arg(long, default_value_t = 0, requires = "sequences")]
+    seed: u32,
     /// Time limit for each step
     #[arg(long, default_value = "3m", value_parser = crate::args::duration)]
     step_timeout: Duration,
@@ -78,6 +86,16 @@ pub async fn run(recipe: Recipe, args: Args, output: &Output) -> Result {
     )?;
     match outcomes.last().filter(|_| has_failed) {
         Some(Outcome {
+            step: step @ Step::Sequence(_),
+            error,
+            actions,
+            ..
+        }) => Err(Failure::failed(format!(
+            "{} has failed: {error}; it did:\n  {}",
+            step.name(),
+            actions.join("\n  ")
+        ))),
+        Some(Outcome {
             hooks, rule, error, ..
         }) => Err(Failure::failed(format!(
             "the rule of {hooks} that {rule} is broken: {error}"
@@ -100,6 +118,10 @@ async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Ou
         Some(component.spec.as_ref()?.scaling.as_ref()?.min * component.shards.max(1))
     };
     let mut hosts = spec.components.iter().filter_map(size).max().unwrap_or(1).max(3) as usize;
+    let seeds = u64::from(args.seed)..u64::from(args.seed) + u64::from(args.sequences.unwrap_or(0));
+    if !seeds.is_empty() {
+        hosts += SPARE_HOSTS;
+    }
     let kubeconfig = args.kubeconfig.as_ref().map(|path| path.canonicalize());
     let kubeconfig = kubeconfig.transpose().map_err(local_failure)?;
     if kubeconfig.is_some() {
@@ -122,7 +144,8 @@ async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Ou
         .iter()
         .find(|component| component.name == file.component);
     let main = main.expect("the file has the main component");
-    let writer = Writer::new(cluster.client.clone(), files.join(&test.client), main, &password);
+    let mut writer = Writer::new(cluster.client.clone(), files.join(&test.client), main, &password);
+    writer.uses_all_shards = !seeds.is_empty();
     let service = ServiceName::new("default", "test");
     let mut run = Run {
         cluster: &mut cluster,
@@ -133,9 +156,12 @@ async fn run_in(directory: &Path, recipe: &Recipe, args: &Args) -> Result<Vec<Ou
         service: service.clone(),
         backup: None,
         awaited: String::new(),
+        actions: Vec::new(),
+        first_fields: Fields::of(main),
+        fields: Fields::of(main),
     };
     let outcomes = tokio::select! {
-        outcomes = run.all(hosts, &password, args.step_timeout) => outcomes,
+        outcomes = run.all(hosts, &password, args.step_timeout, seeds) => outcomes,
         () = writer.run(&service) => unreachable!("the writer never returns"),
         _ = tokio::signal::ctrl_c() => Err(Failure::failed("interrupted")),
         _ = terminated.recv() => Err(Failure::failed("terminated")),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use spec::recipe::Test;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
+use super::combination::{Fields, Sequence};
 use super::service_file::{SECRET, ServiceFile};
 use super::writer::Writer;
 use crate::failure::{Failure, Result};
@@ -34,6 +36,9 @@ pub enum Step {
     Backup,
     Restore,
     Drill,
+    /// A random sequence, with its seed.
+    #[serde(untagged)]
+    Sequence(u64),
 }
 
 /// Each step, with the hooks that it exercises and their rule.
@@ -83,6 +88,10 @@ const STEPS: [(Step, &str, &str); 11] = [
     (Step::Drill, "load, check", "a restore drill passes"),
 ];
 
+const SEQUENCE_HOOKS: &str = "all";
+const SEQUENCE_RULE: &str =
+    "no combination of changes loses a write, and the group then serves again by itself";
+
 #[derive(Serialize)]
 pub struct Outcome {
     pub step: Step,
@@ -92,10 +101,13 @@ pub struct Outcome {
     pub result: &'static str,
     pub duration_ms: u64,
     pub error: String,
+    /// What a sequence has done, with each refusal.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub actions: Vec<String>,
 }
 
 /// Why a step has failed.
-type Verdict<T = ()> = std::result::Result<T, String>;
+pub type Verdict<T = ()> = std::result::Result<T, String>;
 
 pub struct Run<'a> {
     pub cluster: &'a mut Cluster,
@@ -109,10 +121,19 @@ pub struct Run<'a> {
     pub backup: Option<(String, BTreeSet<u64>)>,
     /// What the step is waiting for.
     pub awaited: String,
+    /// What the current sequence has done.
+    pub actions: Vec<String>,
+    /// The fields that sequences edit, as they were at first.
+    pub first_fields: Fields,
+    /// The same, as they were applied last.
+    pub fields: Fields,
 }
 
 impl Step {
     pub fn name(self) -> String {
+        if let Step::Sequence(seed) = self {
+            return format!("sequence {seed}");
+        }
         crate::output::json(&self)
             .as_str()
             .unwrap_or_default()
@@ -121,13 +142,21 @@ impl Step {
 }
 
 impl Run<'_> {
-    /// Takes the steps until one fails.
-    pub async fn all(&mut self, hosts: usize, password: &str, limit: Duration) -> Result<Vec<Outcome>> {
+    /// Takes the steps until one fails. The sequences with these `seeds`, if any, replace all steps but the first.
+    pub async fn all(
+        &mut self,
+        hosts: usize,
+        password: &str,
+        limit: Duration,
+        seeds: Range<u64>,
+    ) -> Result<Vec<Outcome>> {
         let prepared = timeout(limit, self.prepare(hosts, password)).await;
         let prepared = prepared.unwrap_or_else(|_| Err(self.awaited.clone()));
         prepared.map_err(|error| Failure::failed(format!("the local cluster did not start: {error}")))?;
         let mut outcomes = Vec::new();
-        for (step, hooks, rule) in STEPS {
+        let fixed = if seeds.is_empty() { STEPS.len() } else { 1 };
+        let sequences = seeds.map(|seed| (Step::Sequence(seed), SEQUENCE_HOOKS, SEQUENCE_RULE));
+        for (step, hooks, rule) in STEPS.into_iter().take(fixed).chain(sequences) {
             let started = Instant::now();
             let mut outcome = Outcome {
                 step,
@@ -136,6 +165,7 @@ impl Run<'_> {
                 result: "skipped",
                 duration_ms: 0,
                 error: String::new(),
+                actions: Vec::new(),
             };
             if self.applies(step) {
                 eprintln!("testing {}", step.name());
@@ -155,6 +185,7 @@ impl Run<'_> {
                     "failed"
                 };
                 outcome.duration_ms = started.elapsed().as_millis() as u64;
+                outcome.actions = std::mem::take(&mut self.actions);
             }
             let has_failed = !outcome.error.is_empty();
             outcomes.push(outcome);
@@ -198,7 +229,7 @@ impl Run<'_> {
     fn applies(&self, step: Step) -> bool {
         let has_replicas = self.spec.scaling.as_ref().is_some_and(|scaling| scaling.min > 1);
         match step {
-            Step::Bootstrap | Step::Restart | Step::PowerLoss => true,
+            Step::Bootstrap | Step::Restart | Step::PowerLoss | Step::Sequence(_) => true,
             Step::Switchover | Step::Failover => has_replicas,
             Step::BusyFailover => has_replicas && self.test.disturbs,
             Step::Drill => ["dump", "load", "check"]
@@ -234,6 +265,7 @@ impl Run<'_> {
             Step::Reconfigure => self.apply(&Vec::from_iter(&self.test.change)).await?,
             Step::InvalidConfiguration => self.reject_invalid().await?,
             Step::Backup => self.back_up().await?,
+            Step::Sequence(seed) => return Sequence::new(self, seed).take().await,
             Step::Restore => return self.restore().await,
             Step::Drill => {
                 return self
@@ -243,19 +275,22 @@ impl Run<'_> {
                     .map(drop);
             }
         }
+        let may_lose = matches!(step, Step::Failover | Step::BusyFailover | Step::PowerLoss);
+        self.check_group(self.test.lossless || !may_lose).await
+    }
+
+    /// Waits until the group is ready and takes writes, and then checks its roles and its data.
+    pub async fn check_group(&mut self, lossless: bool) -> Verdict {
         self.await_writes().await;
         self.until(async |run: &Run<'_>| run.is_settled(&run.service).await)
             .await;
         self.await_writes().await;
         self.check_replicas().await?;
-        self.check_writes(
-            self.test.lossless || !matches!(step, Step::Failover | Step::BusyFailover | Step::PowerLoss),
-        )
-        .await
+        self.check_writes(lossless).await
     }
 
     /// Polls until `check` succeeds. The step's time limit ends the wait.
-    async fn until<T>(&mut self, check: impl AsyncFn(&Run<'_>) -> Verdict<T>) -> T {
+    pub async fn until<T>(&mut self, check: impl AsyncFn(&Run<'_>) -> Verdict<T>) -> T {
         loop {
             match check(self).await {
                 Ok(value) => return value,
@@ -362,7 +397,7 @@ impl Run<'_> {
         self.until(has_progressed).await;
     }
 
-    async fn is_settled(&self, service: &ServiceName) -> Verdict {
+    pub async fn is_settled(&self, service: &ServiceName) -> Verdict {
         let groups = self
             .cluster
             .client
@@ -397,7 +432,7 @@ impl Run<'_> {
     }
 
     /// Reads the acknowledged writes back. Unless the step is `lossless`, the last ones may be missing.
-    async fn check_writes(&mut self, lossless: bool) -> Verdict {
+    pub async fn check_writes(&mut self, lossless: bool) -> Verdict {
         let keys = self.writer.acknowledged.borrow().clone();
         let missing = self
             .until(async |run: &Run<'_>| run.writer.missing(&run.service, &keys).await)

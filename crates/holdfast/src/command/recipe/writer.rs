@@ -15,8 +15,9 @@ use tokio::time::{sleep, timeout};
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+const NO_PRIMARY: &str = "there is no primary";
 
-/// Writes distinct keys to the primary of one component's first shard.
+/// Writes distinct keys to the primary of one component's first shard, or to those of all its shards.
 pub struct Writer {
     cluster: Client,
     script: PathBuf,
@@ -25,6 +26,7 @@ pub struct Writer {
     port: String,
     environment: BTreeMap<String, String>,
     last_key: Cell<u64>,
+    pub uses_all_shards: bool,
     pub is_paused: Cell<bool>,
     pub acknowledged: RefCell<BTreeSet<u64>>,
     pub last_error: RefCell<String>,
@@ -57,34 +59,28 @@ impl Writer {
                 .unwrap_or_default(),
             environment,
             last_key: Cell::new(0),
+            uses_all_shards: false,
             is_paused: Cell::new(true),
             acknowledged: RefCell::default(),
             last_error: RefCell::default(),
         }
     }
 
-    /// The members of the group that have a role, the primary first. Fails if there is no primary.
-    pub async fn members(&self, service: &ServiceName) -> Result<Vec<v1::MemberInfo>, String> {
-        let groups = self
-            .cluster
-            .topology(service)
-            .await
-            .map_err(|error| error.to_string())?;
-        let group = groups.into_iter().find(|group| group.component == self.component);
-        let mut members = group.unwrap_or_default().members;
-        let role = |member: &v1::MemberInfo| {
-            member
-                .instance
-                .as_ref()
-                .map(|instance| instance.role.clone())
-                .unwrap_or_default()
-        };
-        members.retain(|member| !role(member).is_empty());
-        members.sort_by_key(role);
-        match members.first() {
-            Some(first) if role(first) == "primary" => Ok(members),
-            _ => Err("there is no primary".to_owned()),
+    /// The groups that it writes to.
+    async fn groups(&self, service: &ServiceName) -> Result<Vec<v1::GroupInfo>, String> {
+        let topology = self.cluster.topology(service).await;
+        let mut groups = topology.map_err(|error| error.to_string())?;
+        groups
+            .retain(|group| group.component == self.component && (self.uses_all_shards || group.shard == 0));
+        if groups.is_empty() {
+            return Err(NO_PRIMARY.to_owned());
         }
+        Ok(groups)
+    }
+
+    /// The members of the first group that have a role, the primary first. Fails if there is no primary.
+    pub async fn members(&self, service: &ServiceName) -> Result<Vec<v1::MemberInfo>, String> {
+        members_of(self.groups(service).await?.remove(0))
     }
 
     fn command(&self, member: &v1::MemberInfo, arguments: &[&str]) -> Result<Command, String> {
@@ -140,31 +136,61 @@ impl Writer {
         self.call(member, &["write", &key.to_string()]).await.map(|_| key)
     }
 
-    /// Keeps writing to the primary. Never returns.
+    /// Writes a new key to the first shard that accepts it, and begins with another shard each time.
+    async fn write_to_a_primary(&self, service: &ServiceName) -> Result<u64, String> {
+        let mut groups = self.groups(service).await?;
+        let first = self.acknowledged.borrow().len() % groups.len();
+        groups.rotate_left(first);
+        let mut result = Err(NO_PRIMARY.to_owned());
+        for members in groups.into_iter().flat_map(members_of) {
+            result = self.write(&members[0]).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Keeps writing. Never returns.
     pub async fn run(&self, service: &ServiceName) {
         loop {
             sleep(WRITE_INTERVAL).await;
             if self.is_paused.get() {
                 continue;
             }
-            match async { self.write(&self.members(service).await?[0]).await }.await {
+            match self.write_to_a_primary(service).await {
                 Ok(key) => drop(self.acknowledged.borrow_mut().insert(key)),
                 Err(error) => drop(self.last_error.replace(error)),
             }
         }
     }
 
-    /// The `keys` that the primary of `service` lacks.
+    /// The `keys` that no primary of `service` has.
     pub async fn missing(
         &self,
         service: &ServiceName,
         keys: &BTreeSet<u64>,
     ) -> Result<BTreeSet<u64>, String> {
-        let output = self.call(&self.members(service).await?[0], &["read"]).await?;
-        let present: BTreeSet<u64> = output
-            .split_whitespace()
-            .filter_map(|word| word.parse().ok())
-            .collect();
+        let mut present: BTreeSet<u64> = BTreeSet::new();
+        for group in self.groups(service).await? {
+            let output = self.call(&members_of(group)?[0], &["read"]).await?;
+            present.extend(output.split_whitespace().flat_map(str::parse::<u64>));
+        }
         Ok(keys - &present)
+    }
+}
+
+/// See [`Writer::members`].
+fn members_of(group: v1::GroupInfo) -> Result<Vec<v1::MemberInfo>, String> {
+    let mut members = group.members;
+    let role = |member: &v1::MemberInfo| {
+        let instance = member.instance.as_ref();
+        instance.map(|instance| instance.role.clone()).unwrap_or_default()
+    };
+    members.retain(|member| !role(member).is_empty());
+    members.sort_by_key(role);
+    match members.first() {
+        Some(first) if role(first) == "primary" => Ok(members),
+        _ => Err(NO_PRIMARY.to_owned()),
     }
 }

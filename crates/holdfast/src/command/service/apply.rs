@@ -3,12 +3,13 @@
 use super::super::Session;
 use super::change::Wait;
 use super::warnings;
+use crate::command::force::Force;
 use crate::command::host::sites_of;
 use crate::command::secret::random_value;
 use crate::failure::{Failure, Result, guard_hint};
 use crate::output::{Output, Severity, Text, cell, count};
 use crate::progress::service::Goal;
-use holdfast_client::{ErrorKind, ServiceName, v1};
+use holdfast_client::{Client, ErrorKind, ServiceName, metadata, v1};
 use serde::Serialize;
 use serde_json::Value;
 use spec::Change;
@@ -19,8 +20,11 @@ use std::path::PathBuf;
 const VALUE_CHARS: usize = 120;
 /// Number of characters shown before the first difference between two long values.
 const CONTEXT_CHARS: usize = 20;
+const FORCE_HELP: &str = "Accept the risks to data that a refusal has named with this token; without one, those that apply \
+                          now, an anti-affinity that the hosts cannot satisfy, and a listen address that another namespace has had";
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("force", |force| force.help(FORCE_HELP)))]
 pub struct Apply {
     /// Service file in TOML, YAML or JSON, or - for standard input; YAML may define several services
     file: PathBuf,
@@ -36,10 +40,8 @@ pub struct Apply {
     /// Fail unless this is the current desired version
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
-    /// Proceed even if the only copy of some data is left behind, the hosts cannot satisfy an anti-affinity, or another
-    /// namespace has had one of its listen addresses
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    force: Force,
     /// Apply although a Kubernetes resource manages the service, which then no longer does
     #[arg(long)]
     take_over: bool,
@@ -58,6 +60,9 @@ struct Plan {
     /// Whether the stored specification stays exactly as it is. A file may express the same in another way.
     #[serde(skip)]
     is_identical: bool,
+    /// For each component that has to do several things, their order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    order: Vec<String>,
     /// Whether running instances are replaced.
     replaces: bool,
     #[serde(skip)]
@@ -81,6 +86,7 @@ impl Plan {
             created: response.before.is_none(),
             changes,
             is_identical: before == after,
+            order: response.order,
             replaces: response.replaces,
             strategy: strategy(&after),
             dry_run: true,
@@ -133,6 +139,8 @@ impl Plan {
         } else {
             &self.changes
         };
+        let order = self.order.iter().map(|order| format!("\norder in {order}"));
+        let head = head + &order.collect::<String>();
         format!("{head}\n\n{}", table(output, shown, self.created))
     }
 }
@@ -247,8 +255,11 @@ fn move_to(namespace: &str, definitions: &mut [spec::Definition]) -> Result {
 }
 
 /// Plans every service in the file with a dry run, then applies them all, and then waits for each.
-pub async fn run(session: Session, args: Apply) -> Result {
-    let session = &session.forced(args.force);
+pub async fn run(mut session: Session, args: Apply) -> Result {
+    if args.force.is_unconditional() {
+        session.cluster = session.cluster.accepting(metadata::FORCE_ADDRESSES);
+    }
+    let session = &session;
     let mut file = spec::load(&args.file)?;
     if let Some(namespace) = &args.namespace {
         move_to(namespace, &mut file.definitions)?;
@@ -256,7 +267,7 @@ pub async fn run(session: Session, args: Apply) -> Result {
     if args.if_version.is_some() && file.definitions.len() > 1 {
         return Err(Failure::usage("--if-version needs a file with only one service"));
     }
-    if !args.force {
+    if !args.force.is_unconditional() {
         check_placement(session, &file).await?;
     }
     warn_of_unknown_sites(session, &file).await;
@@ -276,10 +287,11 @@ pub async fn run(session: Session, args: Apply) -> Result {
             take_over: args.take_over,
             ..Default::default()
         };
-        plans.push((dry_run(session, &request).await?, request));
+        let (plan, cluster) = dry_run(session, &request, &args.force).await?;
+        plans.push((plan, request, cluster));
     }
     let has_several = plans.len() > 1;
-    for (index, (plan, _)) in plans.iter().enumerate() {
+    for (index, (plan, ..)) in plans.iter().enumerate() {
         let table = |output: &Output| format!("{}{}", if index > 0 { "\n" } else { "" }, plan.table(output));
         if args.dry_run {
             session.output.show(plan, table)?
@@ -291,15 +303,15 @@ pub async fn run(session: Session, args: Apply) -> Result {
         return Ok(());
     }
     // Apply even an empty plan: another client may have changed the service since the dry run.
-    for (plan, request) in &mut plans {
+    for (plan, request, cluster) in &mut plans {
         plan.dry_run = false;
         request.dry_run = false;
-        let response = session.call(session.cluster.apply_service(request.clone())).await;
+        let response = session.call(cluster.apply_service(request.clone())).await;
         plan.version = response
             .map_err(|error| apply_failure(error, &plan.service()))?
             .version;
     }
-    for (plan, _) in &plans {
+    for (plan, ..) in &plans {
         finish(session, plan, args.wait, has_several).await?;
     }
     Ok(())
@@ -387,10 +399,17 @@ async fn warn_of_unknown_sites(session: &Session, file: &spec::Loaded) {
     }
 }
 
-async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result<Plan> {
+/// Returns the plan, and a client that accepts exactly the hazards that `force` has accepted in it.
+async fn dry_run(
+    session: &Session,
+    request: &v1::ApplyServiceRequest,
+    force: &Force,
+) -> Result<(Plan, Client)> {
     let service = &ServiceName::new(&request.namespace, &request.name);
-    let response = session.call(session.cluster.apply_service(request.clone())).await;
-    let response = response.map_err(|error| apply_failure(error, service))?;
+    let response = force.call(session, async |cluster| {
+        Ok((cluster.apply_service(request.clone()).await?, cluster.clone()))
+    });
+    let (response, cluster) = response.await.map_err(|error| apply_failure(error, service))?;
     for warning in &response.warnings {
         eprintln!("warning: service {service}: {warning}");
     }
@@ -413,7 +432,7 @@ async fn dry_run(session: &Session, request: &v1::ApplyServiceRequest) -> Result
         warnings::of_lockout(session, service, spec).await;
     }
     plan.scale_override = view.and_then(|view| view.service?.scaled);
-    Ok(plan)
+    Ok((plan, cluster))
 }
 
 /// Waits for the change if requested, and prints the outcome.

@@ -4,6 +4,7 @@ use super::super::{Session, now_ms};
 use super::show::{find, with_service_hint};
 use crate::command::confirm::confirm;
 use crate::command::entity::shards::{application_of, is_application};
+use crate::command::force::Force;
 use crate::failure::Result;
 use crate::output::count;
 use crate::progress::service::{Goal, follow};
@@ -11,21 +12,6 @@ use holdfast_client::{ServiceName, ignore_not_found, v1};
 use serde::Serialize;
 use std::str::FromStr;
 use types::limits::SERVICE_INSTANCES;
-
-/// The `--force` flag.
-#[derive(clap::Args, Clone, Copy, Debug)]
-pub struct Force {
-    /// Proceed even if the only copy of a stateful instance's data is left behind in a retained volume
-    #[arg(long)]
-    force: bool,
-}
-
-impl Force {
-    /// Returns the session in which to make the change.
-    pub fn apply(self, session: Session) -> Session {
-        session.forced(self.force)
-    }
-}
 
 /// The `--wait` flag.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
@@ -126,7 +112,13 @@ pub enum Action {
 }
 
 /// Submits the change and, with `--wait`, waits for it.
-pub async fn run(session: &Session, service: &ServiceName, action: Action, wait: Wait) -> Result {
+pub async fn run(
+    session: &Session,
+    service: &ServiceName,
+    action: Action,
+    wait: Wait,
+    force: &Force,
+) -> Result {
     if let Action::Delete { yes: false, .. } = action {
         let view = find(session, service).await?;
         let instances = count(view.instances.len(), "instance");
@@ -142,17 +134,14 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
             &service.name,
         )?;
     }
-    let cluster = &session.cluster;
-    let response = session.call(async {
-        match action {
-            Action::Pause => cluster.set_service_state(service, v1::Desired::Paused).await,
-            Action::Resume => cluster.set_service_state(service, v1::Desired::Running).await,
-            Action::Delete { take_over: true, .. } => cluster.delete_managed_service(service, None).await,
-            Action::Delete { .. } => cluster.set_service_state(service, v1::Desired::Deleted).await,
-            Action::Scale(Instances(instances)) => cluster.scale_service(service, instances).await,
-            Action::Rollback(version) => cluster.rollback_service(service, version).await,
-            Action::Restart => cluster.restart_service(service).await,
-        }
+    let response = force.call(session, async |cluster| match action {
+        Action::Pause => cluster.set_service_state(service, v1::Desired::Paused).await,
+        Action::Resume => cluster.set_service_state(service, v1::Desired::Running).await,
+        Action::Delete { take_over: true, .. } => cluster.delete_managed_service(service, None).await,
+        Action::Delete { .. } => cluster.set_service_state(service, v1::Desired::Deleted).await,
+        Action::Scale(Instances(instances)) => cluster.scale_service(service, instances).await,
+        Action::Rollback(version) => cluster.rollback_service(service, version).await,
+        Action::Restart => cluster.restart_service(service).await,
     });
     // If the service exists, a NotFound error refers to the version.
     let hint = format!("list versions with: holdfast service history {service}");
@@ -185,6 +174,27 @@ pub async fn run(session: &Session, service: &ServiceName, action: Action, wait:
         revision: Some(response.revision),
     };
     session.output.done(&done, text)
+}
+
+/// Shows the plan of a rollback, or the refusal that it would get.
+pub async fn preview_rollback(
+    session: &Session,
+    service: &ServiceName,
+    version: Option<u64>,
+    force: &Force,
+) -> Result {
+    let request = v1::PreviewChangeRequest {
+        namespace: service.namespace.clone(),
+        name: service.name.clone(),
+        rollback: Some(version.unwrap_or(0)),
+        ..Default::default()
+    };
+    let plan = force.call(session, async |cluster| {
+        cluster.preview_change(request.clone()).await
+    });
+    let hint = format!("list versions with: holdfast service history {service}");
+    let plan = with_service_hint(session, service, plan.await, hint).await?;
+    crate::command::change::show(session, &plan, false)
 }
 
 impl Action {

@@ -204,8 +204,11 @@ pub async fn skip_hook(session: &Session, selection: Selection) -> Result {
 }
 
 /// `holdfast service switchover`.
-pub async fn switchover(session: Session, args: Switchover) -> Result {
-    let session = &session.forced(args.force);
+pub async fn switchover(mut session: Session, args: Switchover) -> Result {
+    if args.force {
+        session.cluster = session.cluster.forced();
+    }
+    let session = &session;
     let selection = &args.selection;
     let service = &selection.service;
     let mut groups = selection.groups(session).await?;

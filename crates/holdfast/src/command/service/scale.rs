@@ -2,9 +2,10 @@
 
 use super::super::Session;
 use super::Target;
-use super::change::{self, Action, Done, Force, Instances};
+use super::change::{self, Action, Done, Instances};
 use super::display::component_size;
 use super::show::find;
+use crate::command::force::Force;
 use crate::failure::{Failure, Result};
 use crate::progress::service::Goal;
 use holdfast_client::v1;
@@ -37,14 +38,14 @@ pub struct Scale {
 
 /// Runs the command.
 pub async fn run(session: Session, args: Scale) -> Result {
-    let session = &args.force.apply(session);
+    let session = &session;
     let Target { service, wait } = &args.target;
     let view = find(session, service).await?;
     let mut spec = view.spec.unwrap_or_default();
     if spec.components.is_empty() {
         return match (args.instances, &args.component, args.shards) {
             (Some(instances), None, None) => {
-                change::run(session, service, Action::Scale(instances), *wait).await
+                change::run(session, service, Action::Scale(instances), *wait, &args.force).await
             }
             _ => Err(Failure::usage(format!("service {service} has no components"))
                 .with_hint("give only a number of instances")),
@@ -58,10 +59,10 @@ pub async fn run(session: Session, args: Scale) -> Result {
         version: view.service.map_or(0, |service| service.version),
         ..Default::default()
     };
-    let version = session
-        .call(session.cluster.apply_service(request))
-        .await?
-        .version;
+    let response = args.force.call(session, async |cluster| {
+        cluster.apply_service(request.clone()).await
+    });
+    let version = response.await?.version;
     let text = match wait.end(session, service, Goal { revision: 0, version }).await? {
         Some(end) => format!("service {service} {end}"),
         None => format!("service {service} is scaling {resized} in version {version}"),

@@ -1,18 +1,48 @@
 //! The steps of an update or a restart: restarts, switchovers, and the gates between waves and components.
 
-use service_machine::Spec;
+use service_machine::{Instance, ServiceRecords, Spec};
 
+use super::sizes::SizeSteps;
 use super::{Dag, PlanStep, StepAction, StepState};
 use crate::change::waves::{Shard, Waves};
 
+/// What the steps of one component depend on.
+struct Component<'a> {
+    all: &'a ServiceRecords,
+    waves: &'a Waves<'a>,
+    sizes: &'a SizeSteps,
+}
+
+impl Component<'_> {
+    /// Whether an instance gets the target without another process.
+    fn reloads(&self, instance: &Instance, is_stale: bool) -> bool {
+        let Component { all, waves, .. } = self;
+        if !is_stale {
+            return waves.reloads || instance.is_reloading();
+        }
+        let own = all.part(instance.version, waves.name);
+        (waves.reloads || instance.restarts == all.service.restarts)
+            && own.is_some_and(|own| !waves.part.restarts_instance(own, instance.ordinal))
+    }
+}
+
 impl Dag {
-    pub(super) fn add_components(&mut self, spec: &Spec, components: &[Waves]) {
+    pub(super) fn add_components(
+        &mut self,
+        all: &ServiceRecords,
+        spec: &Spec,
+        components: &[Waves],
+        sizes: &SizeSteps,
+    ) {
         let has_steps = |waves: &&Waves| waves.members() > 0;
         let mut ends: Vec<(&str, u32)> = Vec::new();
         for waves in components.iter().filter(has_steps) {
             let earlier = spec.predecessors(waves.name);
             let start = ends.iter().filter(|(name, _)| earlier.contains(name));
-            let (last, steps) = self.add_waves(waves, start.map(|(_, gate)| *gate).collect());
+            let (last, steps) = self.add_waves(
+                &Component { all, waves, sizes },
+                start.map(|(_, gate)| *gate).collect(),
+            );
             let mut others = components.iter().filter(has_steps);
             if others.any(|other| spec.predecessors(other.name).contains(waves.name)) {
                 let state = StepState::new(self.are_done(&steps), waves.is_updated);
@@ -28,7 +58,8 @@ impl Dag {
     }
 
     /// Adds the waves of a component after the steps `gates`. Returns the index and the steps of the last wave.
-    fn add_waves(&mut self, waves: &Waves, mut gates: Vec<u32>) -> (usize, Vec<u32>) {
+    fn add_waves(&mut self, component: &Component<'_>, mut gates: Vec<u32>) -> (usize, Vec<u32>) {
+        let waves = component.waves;
         // An approval is needed even if no instance is left for its wave.
         let approval = waves
             .own
@@ -58,7 +89,7 @@ impl Dag {
             }
             steps.clear();
             for shard in &shards {
-                self.add_restarts(waves, shard, index, &gates, is_gated, &mut steps);
+                self.add_restarts(component, shard, index, &gates, is_gated, &mut steps);
             }
             if index < last && !steps.is_empty() {
                 let state = StepState::new(self.are_done(&steps), index < waves.own.current);
@@ -76,13 +107,15 @@ impl Dag {
     /// for earlier components.
     fn add_restarts(
         &mut self,
-        waves: &Waves,
+        component: &Component<'_>,
         shard: &Shard,
         index: usize,
         gates: &[u32],
         is_gated: bool,
         steps: &mut Vec<u32>,
     ) {
+        let waves = component.waves;
+        let sizes = shard.group.and_then(|group| component.sizes.get(&group.id));
         let first = steps.len();
         let wave = index as u32 + 1;
         let is_demoting = shard.is_demoting();
@@ -93,9 +126,13 @@ impl Dag {
         for member in shard.members.iter().filter(|member| member.wave == index) {
             let waits = member.is_ready() || all_wait;
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
+            let reloads = component.reloads(member.instance, member.is_stale);
+            if member.is_ready() && !member.has_started() && !reloads {
+                after.extend(sizes.into_iter().flatten());
+            }
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);
-                if !waves.reloads && (is_demoting || shard.can_switch_over(waves.part)) {
+                if !reloads && (is_demoting || shard.can_switch_over(waves.part)) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
                     let step = PlanStep::of_instance(
@@ -108,7 +145,7 @@ impl Dag {
             }
             let is_done = member.is_done(waves.reloads_secrets) || (has_ended && !member.is_stale);
             let step = PlanStep::of_instance(
-                if waves.reloads {
+                if reloads {
                     StepAction::Reload
                 } else {
                     StepAction::Restart

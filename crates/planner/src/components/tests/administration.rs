@@ -160,7 +160,7 @@ fn primary_that_crashes_while_it_is_drained_is_restarted_to_hand_over() {
     let [old, replica, _] = world.members();
     let replacement = world.records.service.last.instance + 1;
     world.stalled.insert(replacement);
-    world.host(world.instance(old).host).draining = true;
+    world.host(world.instance(old).host).observed.draining = true;
     world.until(|world| world.instance(old).intent() == InstanceIntent::Gone);
     world.kill(old, Loss::Nothing);
     world.kill(replica, Loss::Nothing);

@@ -52,7 +52,7 @@ fn running(spec: &Spec) -> World {
         .for_each(|part| part.spec.launch.command = vec!["first".to_owned()]);
     let mut world = World::new(&components);
     for (id, host) in &mut world.hosts {
-        host.labels.insert(
+        host.observed.labels.insert(
             SITE_LABEL.to_owned(),
             if *id > 4 { "west" } else { "east" }.to_owned(),
         );
@@ -406,7 +406,9 @@ fn drain_is_a_plan_and_stays_aborted_until_the_host_is_drained_again() {
     let hosts = [primary, replica].map(|id| world.instance(id).host);
     let (_, graph) = preview(&world.records, Proposal::Drain(hosts.to_vec()));
     assert_eq!(outline(&graph), ["move db-0-1 []", "move db-0-0 [1]"]);
-    hosts.iter().for_each(|id| world.host(*id).draining = true);
+    hosts
+        .iter()
+        .for_each(|id| world.host(*id).observed.draining = true);
     world.until(|world| !world.records.plans.is_empty());
     world.commit(control(PlanControl::Abort));
     world.settle();
@@ -415,7 +417,7 @@ fn drain_is_a_plan_and_stays_aborted_until_the_host_is_drained_again() {
         (primary, None)
     );
     for draining in [false, true] {
-        world.host(hosts[0]).draining = draining;
+        world.host(hosts[0]).observed.draining = draining;
         world.settle();
     }
     assert_eq!(world.records.instance(primary), None);

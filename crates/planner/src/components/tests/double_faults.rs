@@ -147,7 +147,7 @@ fn no_member_is_replaced_while_the_group_has_no_primary() {
         world.power_off(world.instance(id).host, Loss::Nothing);
     }
     assert_blocked(&mut world);
-    world.host(world.instance(old).host).draining = true;
+    world.host(world.instance(old).host).observed.draining = true;
     world.run_for(20_000);
     for id in [old, ahead] {
         assert_eq!(world.instance(id).intent(), InstanceIntent::Same);

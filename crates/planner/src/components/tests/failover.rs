@@ -363,6 +363,9 @@ fn self_elected_primary_with_the_highest_epoch_is_believed() {
         .for_each(|roles| roles.set_election(Election::Instances));
     let mut world = World::running(&[component]);
     let [old, second, third] = world.members();
+    // Members that elect their own primary can lose the writes of one that they have deposed.
+    world.troubled.insert(old, u64::MAX);
+    world.database().excuse(old, true);
     world.database().promote(second, 2);
     world.until(|world| world.primary() == second);
     world.run_for(1000);

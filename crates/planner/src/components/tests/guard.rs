@@ -108,6 +108,7 @@ fn site_without_budget_does_not_hold_up_replicas_in_other_sites() {
         let site = format!("site-{}", instance.ordinal);
         world
             .host(instance.host)
+            .observed
             .labels
             .insert(SITE_LABEL.to_owned(), site);
     }
@@ -132,7 +133,7 @@ fn primaries_do_not_all_depend_on_the_budgets_of_a_few_sites() {
     let mut sites = Vec::new();
     for (id, host) in &mut world.hosts {
         let name = format!("site-{id}");
-        host.labels.insert(SITE_LABEL.to_owned(), name.clone());
+        host.observed.labels.insert(SITE_LABEL.to_owned(), name.clone());
         sites.push(SiteShare {
             name,
             ..SiteShare::default()
@@ -158,7 +159,7 @@ fn drain_and_rollout_share_one_budget() {
     let mut world = World::running(&[database(2, 1, &[])]);
     world.set_policy(budget(number(1), None));
     let [primary, replica] = world.members();
-    world.host(world.instance(primary).host).draining = true;
+    world.host(world.instance(primary).host).observed.draining = true;
     // The primary's replacement copies nothing, so the drain keeps the budget.
     world.stalled.insert(world.records.service.last.instance + 1);
     world.until(|world| permits(world) == [action::DRAIN]);
@@ -198,7 +199,7 @@ fn drain_waits_for_a_rollout_in_another_component() {
     components[0].spec.update.max_unavailable = 1;
     world.apply(&components);
     world.until(|world| world.instance(api).has_permit());
-    world.host(host(&world, drained)).draining = true;
+    world.host(host(&world, drained)).observed.draining = true;
     world.run_for(10_000);
     assert_eq!(permits(&world), [action::UPDATE]);
     assert!(

@@ -140,7 +140,7 @@ fn primary_is_replaced_after_its_successor_is_ready() {
         let mut world = World::running(&[database(2, 1, &MEMBERSHIP)]);
         let old = world.primary();
         if is_drained {
-            world.host(world.instance(old).host).draining = true
+            world.host(world.instance(old).host).observed.draining = true
         } else {
             assert_eq!(world.set_intent(old, InstanceIntent::Gone), None)
         }

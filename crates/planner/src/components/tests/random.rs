@@ -126,7 +126,7 @@ impl Run {
         let Some((id, host, name)) = self.victim() else {
             return;
         };
-        let mut databases = self.world.programs.databases.values();
+        let mut databases = self.world.programs.ledger.shards.values();
         let is_replica = databases.any(|database| {
             database
                 .status(id)
@@ -199,7 +199,7 @@ impl Run {
                 world
                     .hosts
                     .iter_mut()
-                    .for_each(|(other, state)| state.draining = *other == host);
+                    .for_each(|(other, state)| state.observed.draining = *other == host);
                 ("drain", None)
             }
             4 => (
@@ -281,7 +281,7 @@ impl Run {
         self.world
             .hosts
             .values_mut()
-            .for_each(|host| host.draining = false);
+            .for_each(|host| host.observed.draining = false);
         let healed_ms = self.world.programs.now_ms;
         self.world.run_for(1000);
         self.world.until(|world| {
@@ -306,7 +306,13 @@ pub(super) fn unblock(world: &mut World, group: &Group) {
     let replication = &group.replication;
     let is_blocked =
         replication.phase() == RolePhase::Fencing && replication.since_ms + 4000 < world.programs.now_ms;
-    let Some(database) = world.programs.databases.get_mut(&group.id).filter(|_| is_blocked) else {
+    let Some(database) = world
+        .programs
+        .ledger
+        .shards
+        .get_mut(&group.id)
+        .filter(|_| is_blocked)
+    else {
         return;
     };
     assert!(
@@ -368,7 +374,7 @@ fn single_random_failures_need_no_operator() {
             run.world
                 .hosts
                 .values_mut()
-                .for_each(|host| host.draining = false);
+                .for_each(|host| host.observed.draining = false);
         }
     });
 }

@@ -1,8 +1,6 @@
 //! The actions of a scenario that are no command to the service.
 
 use checker::database::Loss;
-use service_machine::Change;
-use service_machine::command::Claim;
 
 use super::Operator;
 use crate::rollout_model::scenario::Action;
@@ -20,20 +18,15 @@ impl Operator {
                 world
                     .hosts
                     .iter_mut()
-                    .for_each(|(other, host)| host.is_draining = other == id);
+                    .for_each(|(other, host)| host.observed.draining = other == id);
                 format!("holdfast host drain host-{id}")
             }
             Action::Kill(_) => {
-                for host in world.hosts.values_mut() {
-                    host.agent
-                        .kill(|id| id == victim, Loss::Nothing, &mut world.programs);
-                }
+                world.kill(victim, Loss::Nothing);
                 format!("# kill instance {victim}")
             }
             Action::PowerOff(id) => {
-                let host = world.hosts.get_mut(id).expect("the host exists");
-                host.is_off = true;
-                host.agent.kill(|_| true, Loss::Nothing, &mut world.programs);
+                world.power_off(*id, Loss::Nothing);
                 format!("# power off host-{id}")
             }
             Action::Disconnect(id) => {
@@ -44,7 +37,7 @@ impl Operator {
                 world
                     .hosts
                     .values_mut()
-                    .for_each(|host| host.is_disconnected |= host.site == "trial");
+                    .for_each(|host| host.is_disconnected |= host.site() == "trial");
                 "# cut off the site trial".to_owned()
             }
             // An instance with data would rightly wait for ever.
@@ -57,22 +50,11 @@ impl Operator {
                 format!("# fill the disk of host-{id}")
             }
             Action::Heal => {
-                for host in world.hosts.values_mut() {
-                    host.is_off = false;
-                    host.is_disconnected = false;
-                }
+                world.heal();
                 "# bring all hosts back".to_owned()
             }
             _ => {
-                let owner = format!("leader {}", self.script.len());
-                let claimed = world.propose(
-                    Change::Claim(Claim {
-                        owner,
-                        ..Claim::default()
-                    })
-                    .into(),
-                );
-                claimed.expect("a claim without a TTL succeeds");
+                world.change_owner();
                 "# elect a leader".to_owned()
             }
         };

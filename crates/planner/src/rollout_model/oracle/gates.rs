@@ -163,7 +163,7 @@ impl Gates {
                 "role:replica" => (size - 1) * shards,
                 _ => 0,
             };
-            let is_trial = |host: &Host| open.contains(&"site:trial") && host.site == "trial";
+            let is_trial = |host: &Host| open.contains(&"site:trial") && host.site() == "trial";
             // A restart with a surge replaces an instance of the target by another.
             let is_restarting = world
                 .records
@@ -236,7 +236,7 @@ fn has_evidence(
             && is_ready(process)
             && host.is_reachable()
             && process.group.component == component
-            && (entry != "site:trial" || host.site == "trial")
+            && (entry != "site:trial" || host.site() == "trial")
     };
     let online = world.records.instances.iter().filter(|instance| {
         instance.component == component

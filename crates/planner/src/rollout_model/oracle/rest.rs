@@ -75,7 +75,7 @@ impl Oracle {
     pub fn lacks_trial(&self, world: &World) -> bool {
         let is_in_trial = |component: &&str| {
             world.processes().any(|(host, process)| {
-                host.site == "trial" && is_ready(process) && process.group.component == *component
+                host.site() == "trial" && is_ready(process) && process.group.component == *component
             })
         };
         self.file.waves.contains(&"site:trial") && !self.file.shape.components().iter().all(is_in_trial)
@@ -110,7 +110,9 @@ impl Oracle {
                 host.is_reachable() && process.group == group && process.is_running()
             });
             let is_fine = |(host, process): &(&Host, &Process)| {
-                is_ready(process) && process.command == command && (!host.is_draining || is_drain_aborted)
+                is_ready(process)
+                    && process.command == command
+                    && (!host.observed.draining || is_drain_aborted)
             };
             let fine = running.clone().filter(is_fine).count();
             let offline = all

@@ -7,8 +7,9 @@ use service_machine::workload::{REPLICA, Roles, hook};
 use service_machine::{Cause, InstanceState, instance_name};
 
 use super::switchover::SWITCHOVER_RETRY_MS;
-use super::{choose, confirmed, live, members, probed, resumption};
+use super::{RoleEvent, confirmed, live, members, probed, resumption};
 use crate::reason::Reason;
+use crate::services::decision::{Decision, Field, GroupField};
 use crate::services::{Context, Draft, ProcessStatus, RoleAction};
 
 /// Whether the primary has to be replaced, and the group's fields of the same names that keep watch on it.
@@ -148,37 +149,43 @@ fn fenced_positions(context: &Context<'_>, draft: &Draft<'_>) -> BTreeMap<u64, u
     trusted.filter_map(position).collect()
 }
 
-pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) {
-    members::admit_successors(context, draft);
+/// Promotes the instance that an operator forces, once that has confirmed its fence.
+fn force(context: &Context<'_>, draft: &Draft<'_>, to: u64) -> Option<Vec<Decision>> {
+    let role = confirmed(context, draft, to, RoleAction::Fence)?;
     let mut positions = fenced_positions(context, draft);
-    let forced = draft
-        .group
-        .switchover
-        .filter(|request| request.force)
-        .map(|request| request.to);
-    if let Some((to, role)) =
-        forced.and_then(|to| Some((to, confirmed(context, draft, to, RoleAction::Fence)?)))
-    {
-        positions.insert(to, role.position);
-        // After an upgrade whose primary is lost, a member with the old data is all that is left.
-        if draft.group.data_version > role.data_version
-            && role.data_version != 0
-            && to != draft.group.replication.primary
-        {
-            draft.group.data_version = role.data_version;
-            draft.group.upgraded_by = 0;
-            draft.group.upgrade = None;
-        }
-        choose(context, draft, to, positions, "; forced by an operator");
-        draft.complete_hook(to, hook::MEMBER_JOIN);
-        return;
+    positions.insert(to, role.position);
+    let mut decisions = Vec::new();
+    // After an upgrade whose primary is lost, a member with the old data is all that is left.
+    if (1..draft.group.data_version).contains(&role.data_version) && to != draft.group.replication.primary {
+        decisions.push(Decision::Group(GroupField::DataVersion(role.data_version, 0)));
+        decisions.push(Decision::Group(GroupField::Upgrade(None)));
     }
-    let replication = draft.group.replication.clone();
+    decisions.push(Decision::Role(RoleEvent::Choose(
+        to,
+        positions,
+        "; forced by an operator",
+    )));
+    decisions.push(Decision::Set(
+        to,
+        Field::CompletedHook(hook::MEMBER_JOIN.to_owned()),
+    ));
+    Some(decisions)
+}
+
+pub(super) fn finish_failover(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> Vec<Decision> {
+    let request = draft.group.switchover.filter(|request| request.force);
+    let forced = request.map(|request| request.to);
+    if let Some(decisions) = forced.and_then(|to| force(context, draft, to)) {
+        return decisions;
+    }
+    let positions = fenced_positions(context, draft);
+    let replication = &draft.group.replication;
+    let choose = |to, positions, remark| vec![Decision::Role(RoleEvent::Choose(to, positions, remark))];
     // The operator's choice gets time to confirm its fence. After that, any other choice cancels the request.
     if forced.is_some_and(|to| live(context, draft, to).is_some())
         && !draft.has_elapsed(replication.since_ms, 3 * roles.failover_after_ms)
     {
-        return;
+        return Vec::new();
     }
     let is_outstanding = |member: &Member| {
         let report = live(context, draft, member.instance);
@@ -190,7 +197,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
     let awaits_any = replication.members.iter().any(is_outstanding);
     if roles.acks == 0 && awaits_any && !draft.has_elapsed(replication.since_ms, roles.failover_after_ms) {
-        return;
+        return Vec::new();
     }
     let successor = preferred_successor(context, draft, roles, &positions);
     let primary_is_ahead =
@@ -198,7 +205,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
     if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor))
         && !context.is_in_maintenance()
     {
-        return choose(context, draft, successor, positions, "");
+        return choose(successor, positions, "");
     }
     // Even an intact primary gives the replicas time, because whatever deposed it may still apply.
     let may_resume = !awaits_replica
@@ -206,13 +213,7 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
             && draft.has_elapsed(replication.since_ms, roles.failover_after_ms));
     let vetoed = match resumption::decide(context, draft, roles, &positions) {
         Ok(Some(compared)) if may_resume => {
-            return choose(
-                context,
-                draft,
-                replication.primary,
-                compared,
-                "; the last primary resumed",
-            );
+            return choose(replication.primary, compared, "; the last primary resumed");
         }
         decision => decision.err(),
     };
@@ -222,23 +223,25 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &mut Draft<'_>, role
         && resumption::has_lost_position(context, draft, roles)
     {
         let remark = "; its restart reset its position, so it could not resume during maintenance";
-        return choose(context, draft, successor, positions, remark);
+        return choose(successor, positions, remark);
     }
     let fenced = replication
         .replicas()
         .filter(|member| positions.contains_key(&member.instance));
-    draft.blocked = Some(if context.is_in_maintenance() && vetoed.is_none() {
-        Reason::FailoverSuspended(replication.reason.clone())
-    } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
-        Reason::NoEligiblePrimary
-    } else {
-        vetoed.unwrap_or(Reason::NoPrimary {
-            cause: replication.reason.clone(),
-            fenced: fenced.count(),
-            required: replication.quorum(roles.acks),
-            doubts: doubts(context, draft),
-        })
-    });
+    vec![Decision::Wait(
+        if context.is_in_maintenance() && vetoed.is_none() {
+            Reason::FailoverSuspended(replication.reason.clone())
+        } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
+            Reason::NoEligiblePrimary
+        } else {
+            vetoed.unwrap_or(Reason::NoPrimary {
+                cause: replication.reason.clone(),
+                fenced: fenced.count(),
+                required: replication.quorum(roles.acks),
+                doubts: doubts(context, draft),
+            })
+        },
+    )]
 }
 
 /// Says why the replicas that are fenced, and show a position, do not suffice.

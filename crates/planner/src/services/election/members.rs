@@ -7,18 +7,20 @@
 //! "Has copied everything so far" is established by a barrier: the group's round is incremented, the primary
 //! reports its position in that round, and the replica reaches that position.
 
-use std::collections::BTreeMap;
-
-use service_machine::group::{Member, RolePhase, Stage, Tail};
+use service_machine::group::{Member, MemberEvent, RolePhase, Stage};
+use service_machine::safety::has_asynchronous_successor;
 use service_machine::workload::{Election, PRIMARY, Roles, hook};
-use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
+use service_machine::{Cause, Instance, InstanceIntent, InstanceState, instance_name};
 use types::injected_bug::{self, InjectedBug};
 
-use super::{begin_failover, begin_term, choose, confirmed, live, planned_restart, probed, seed};
-use types::epoch::RestoreJump;
-
+use super::event::Positions;
+use super::{
+    Fence, RoleEvent, confirmed, is_record_current, live, members_after, planned_restart, probed, seed,
+    set_members,
+};
 use crate::reason::Reason;
-use crate::services::{Context, Draft, ObservedRole, ProcessStatus, RoleAction};
+use crate::services::decision::{Decision, GroupField};
+use crate::services::{Context, Draft, ProcessStatus, RoleAction};
 
 /// Whether the instance's recorded incarnation is known to have ended, or is being stopped.
 pub(super) fn has_stopped(context: &Context<'_>, instance: &Instance) -> bool {
@@ -43,179 +45,201 @@ fn has_exited(context: &Context<'_>, instance: &Instance) -> bool {
 }
 
 /// Ends the trust in members that have restarted, or whose position has fallen behind one that they had reached.
-pub(super) fn expire_trust(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let is_serving = draft.group.replication.phase() == RolePhase::Serving;
-    let mut members = std::mem::take(&mut draft.group.replication.members);
-    for member in &mut members {
-        let instance = draft.instances.get(&member.instance);
-        let running = instance.filter(|instance| !has_exited(context, instance));
-        let incarnation = running.map_or(0, |instance| instance.incarnation);
-        if injected_bug::is_enabled(InjectedBug::RestartTrusted) && member.trusted != 0 {
-            member.trusted = instance.map_or(0, |instance| instance.incarnation);
-            member.target = None;
-            continue;
-        }
-        let position = probed(context, draft, member.instance).map(|role| role.position);
-        let has_regressed = member.in_sync
-            && !member.leaving
-            && position.is_some_and(|position| Some(position) < member.target);
-        let has_restarted = [member.trusted, member.follows]
-            .iter()
-            .any(|known| ![0, incarnation].contains(known));
-        if has_restarted || has_regressed {
-            member.trusted = 0;
-            member.in_sync = false;
-            member.follows = 0;
-            if !member.leaving {
-                member.round = 0;
-                member.target = None;
-            }
-        }
-        // It still shows what it may have acknowledged, but it cannot be promoted. In a failover, it may yet finish applying.
-        if member.in_sync
-            && is_serving
-            && probed(context, draft, member.instance).is_some_and(|role| role.broken)
-        {
-            member.in_sync = false;
-            if !member.leaving {
-                member.round = 0;
-                member.target = None;
-            }
-        }
-        let is_fenced =
-            member.follows == 0 && confirmed(context, draft, member.instance, RoleAction::Fence).is_some();
-        member.may_acknowledge &= running.is_some() && !is_fenced;
+pub(super) fn expire_trust(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let members = draft.group.replication.members.iter();
+    set_members(
+        draft,
+        members
+            .map(|member| with_current_trust(context, draft, *member))
+            .collect(),
+    )
+}
+
+fn with_current_trust(context: &Context<'_>, draft: &Draft<'_>, mut member: Member) -> Member {
+    let instance = draft.instances.get(&member.instance);
+    let running = instance.filter(|instance| !has_exited(context, instance));
+    let incarnation = running.map_or(0, |instance| instance.incarnation);
+    if injected_bug::is_enabled(InjectedBug::RestartTrusted) && member.trusted != 0 {
+        return Member {
+            trusted: instance.map_or(0, |instance| instance.incarnation),
+            target: None,
+            ..member
+        };
     }
-    draft.group.replication.members = members;
+    let role = probed(context, draft, member.instance);
+    let has_regressed =
+        member.in_sync && !member.leaving && role.is_some_and(|role| Some(role.position) < member.target);
+    let has_restarted = [member.trusted, member.follows]
+        .iter()
+        .any(|known| ![0, incarnation].contains(known));
+    if has_restarted || has_regressed {
+        member = member.after(MemberEvent::LoseTrust);
+    }
+    // It still shows what it may have acknowledged, but it cannot be promoted. In a failover, it may yet finish applying.
+    let is_serving = draft.group.replication.phase() == RolePhase::Serving;
+    if member.in_sync && is_serving && role.is_some_and(|role| role.broken) {
+        member = member.after(MemberEvent::Break);
+    }
+    let is_fenced =
+        member.follows == 0 && confirmed(context, draft, member.instance, RoleAction::Fence).is_some();
+    if running.is_none() || is_fenced {
+        member = member.after(MemberEvent::StopAcknowledging);
+    }
+    member
+}
+
+/// Ends the trust in the replicas in the step that stops an asynchronous primary without a switchover, as a pause does. The
+/// stop looks like a failure, and one of them would otherwise succeed it without its last writes. Now only it can resume.
+pub(in crate::services) fn distrust_replicas(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    let is_stopped = draft.instances.get(&replication.primary).is_some_and(|primary| {
+        (primary.state(), primary.cause()) == (InstanceState::Terminating, Cause::Requested)
+            && draft.has_transitioned(primary.id)
+    });
+    // A primary that has failed must not hold up its own failover.
+    let has_failed = replication.phase() == RolePhase::Fencing
+        && (context.is_running()
+            || replication
+                .member(replication.primary)
+                .is_none_or(|own| own.trusted == 0));
+    if !is_stopped || has_failed || !has_asynchronous_successor(context.spec, &draft.group) {
+        return Vec::new();
+    }
+    let distrusted = |member: &Member| match member.instance == replication.primary {
+        true => *member,
+        false => member
+            .after(MemberEvent::LoseTrust)
+            .after(MemberEvent::EndRestart),
+    };
+    set_members(draft, replication.members.iter().map(distrusted).collect())
 }
 
 /// Makes the instance that was bootstrapped the first primary.
-pub(in crate::services) fn choose_first_primary(context: &Context<'_>, draft: &mut Draft<'_>, seed: u64) {
-    let elects = context
-        .spec
-        .roles
-        .as_ref()
-        .is_some_and(|roles| roles.election() == Election::Holdfast);
-    if elects && draft.group.replication.phase() == RolePhase::Vacant && draft.instances.contains_key(&seed) {
-        draft.group.replication.members = vec![Member {
-            instance: seed,
-            ..Member::default()
-        }];
-        begin_term(context, draft, RolePhase::Vacant, "first primary");
-        choose(context, draft, seed, BTreeMap::new(), "");
-    }
+pub(in crate::services) fn choose_first_primary(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    seed: u64,
+) -> Option<Decision> {
+    let is_first = context.election() == Some(Election::Holdfast)
+        && draft.group.replication.phase() == RolePhase::Vacant
+        && draft.instances.contains_key(&seed);
+    is_first.then_some(Decision::Role(RoleEvent::ChooseFirst(seed)))
 }
 
 /// Chooses a primary for a group that has been given roles after it was bootstrapped.
-pub(super) fn adopt_existing_data(context: &Context<'_>, draft: &mut Draft<'_>) {
-    if let Some(seed) = seed(context, draft).filter(|_| draft.group.stage() != Stage::Bootstrapping) {
-        choose_first_primary(context, draft, seed);
+pub(super) fn adopt_existing_data(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if draft.group.stage() == Stage::Bootstrapping {
+        return Vec::new();
     }
+    Vec::from_iter(seed(context, draft).and_then(|seed| choose_first_primary(context, draft, seed)))
 }
 
 /// Once no member can return, makes the instances that replaced them members, so that an operator can force
 /// one of them. They are not trusted, so none is promoted automatically.
-pub(super) fn admit_successors(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn admit_successors(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
     let may_return = |member: &Member| {
         let instance = draft.instances.get(&member.instance);
         instance.is_some_and(|instance| match instance.state() {
             InstanceState::Lost => context.input.hosts.contains_key(&instance.host),
-            state => state.should_run() || instance.holds_ordinal(),
+            state => {
+                state.should_run()
+                    || instance.holds_ordinal()
+                    || super::has_to_resume(context, draft, instance)
+            }
         })
     };
-    if draft.group.replication.members.iter().any(may_return) {
-        return;
+    let is_failing_over =
+        context.election() == Some(Election::Holdfast) && replication.phase() == RolePhase::Fencing;
+    if !is_failing_over || replication.members.iter().any(may_return) {
+        return Vec::new();
     }
-    let is_new = |id: u64| draft.group.replication.member(id).is_none();
-    for instance in draft.ids(|instance| instance.holds_ordinal() && is_new(instance.id)) {
-        draft.group.replication.members.push(Member {
-            instance,
-            ..Member::default()
-        });
-    }
+    let new = draft
+        .holders()
+        .filter(|instance| replication.member(instance.id).is_none());
+    let new = new.map(|instance| Member::new(instance.id));
+    set_members(draft, replication.members.iter().copied().chain(new).collect())
+}
+
+/// The instances that have joined and are no members yet.
+fn newcomers<'a>(context: &'a Context<'_>, draft: &'a Draft<'_>) -> impl Iterator<Item = Member> {
+    let joined = draft.holders().filter(|instance| {
+        instance.intent() == InstanceIntent::Same
+            && draft.group.replication.member(instance.id).is_none()
+            && instance.has_completed(hook::MEMBER_JOIN)
+    });
+    joined.filter_map(|instance| {
+        let member = Member::new(instance.id);
+        // An empty log is a prefix of any other.
+        Some(match probed(context, draft, instance.id)?.empty {
+            true => member.after(MemberEvent::JoinEmpty(instance.incarnation)),
+            false => member,
+        })
+    })
 }
 
 /// Adds, synchronizes and removes replicas while the primary is serving.
-pub(super) fn update_members(context: &Context<'_>, draft: &mut Draft<'_>, roles: &Roles) {
-    let mut members = draft.group.replication.members.clone();
-    for instance in draft
-        .holders()
-        .filter(|instance| instance.intent() == InstanceIntent::Same)
-    {
-        let is_new = draft.group.replication.member(instance.id).is_none()
-            && instance.has_completed(hook::MEMBER_JOIN);
-        if let Some(role) = probed(context, draft, instance.id).filter(|_| is_new) {
-            members.push(Member {
-                instance: instance.id,
-                // An empty log is a prefix of any other.
-                trusted: if role.empty { instance.incarnation } else { 0 },
-                ..Member::default()
-            });
-        }
-    }
-    let primary = draft.group.replication.primary;
-    let next_round = draft.group.replication.round + 1;
-    for member in members.iter_mut().filter(|member| member.instance != primary) {
-        update_member(context, draft, member, next_round);
-    }
-    let copies = |position: Option<u64>| {
-        let staying = members.iter().filter(|member| member.in_sync && !member.leaving);
-        let reported =
-            staying.filter_map(|member| confirmed(context, draft, member.instance, RoleAction::Follow));
-        reported.filter(|role| Some(role.position) >= position).count()
+pub(super) fn update_members(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    let next_round = replication.round + 1;
+    let update = |member: Member| match member.instance == replication.primary {
+        true => member,
+        false => pass_barrier(context, draft, update_member(context, draft, member, next_round)),
     };
-    let has_left = |member: &&Member| {
-        member.leaving && member.target.is_some() && copies(member.target) >= roles.acks as usize
-    };
-    let remaining: Vec<Member> = members
+    let members = replication
+        .members
         .iter()
-        .filter(|member| !has_left(member))
         .copied()
-        .collect();
+        .chain(newcomers(context, draft));
+    let mut members: Vec<Member> = members.map(update).collect();
+    let staying = members.iter().filter(|member| member.in_sync && !member.leaving);
+    let reported =
+        staying.filter_map(|member| confirmed(context, draft, member.instance, RoleAction::Follow));
+    let positions: Vec<u64> = reported.map(|role| role.position).collect();
+    let is_copied =
+        |target: u64| positions.iter().filter(|own| **own >= target).count() >= roles.acks as usize;
+    members.retain(|member| !(member.leaving && member.target.is_some_and(is_copied)) || context.holds_still);
     let is_stuck =
         |member: &&Member| member.may_acknowledge && !(member.leaving && member.round != 0) && roles.acks > 0;
-    let mut stuck = remaining
+    let mut stuck = members
         .iter()
         .filter(is_stuck)
         .filter_map(|member| draft.instances.get(&member.instance));
-    if let Some(lost) =
-        stuck.find(|instance| instance.state() == InstanceState::Lost && !instance.holds_ordinal())
-    {
-        draft.blocked = Some(Reason::ReplacedMember {
+    let lost = stuck.find(|instance| instance.state() == InstanceState::Lost && !instance.holds_ordinal());
+    let mut decisions = Vec::from_iter(lost.map(|lost| {
+        Decision::Wait(Reason::ReplacedMember {
             instance: instance_name(lost),
             host: context.host_name(lost.host),
-        });
+        })
+    }));
+    if members.iter().any(|member| member.round == next_round) {
+        decisions.push(Decision::Group(GroupField::Round(next_round)));
     }
-    if remaining.iter().any(|member| member.round == next_round) {
-        draft.group.replication.round = next_round;
-    }
-    draft.group.replication.members = remaining;
+    decisions.extend(set_members(draft, members));
+    decisions
 }
 
-/// Returns whether an instance that is removed or taken offline may stop. A member is first fenced, and keeps
-/// running until it has been dropped, because until then a failover may need it for its quorum.
-pub(in crate::services) fn leave_membership(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) -> bool {
+/// A member that is removed or taken offline is first fenced, and keeps running until it has been dropped, because until then
+/// a failover may need it for its quorum.
+pub(in crate::services) fn fence_for_leaving(
+    context: &Context<'_>,
+    draft: &Draft<'_>,
+    instance: &Instance,
+) -> Fence {
+    let id = instance.id;
     let is_working = live(context, draft, id).is_some_and(|report| report.hook_error.is_empty());
+    let mut replicas = draft.group.replication.replicas();
+    let Some(member) = replicas.find(|member| is_working && member.instance == id) else {
+        return Fence::Done;
+    };
     // An earlier fence in this term must not pass for the one that is requested here.
     let follows = confirmed(context, draft, id, RoleAction::Follow).is_some();
-    let replication = &mut draft.group.replication;
-    let is_replica = |member: &&mut Member| member.instance == id && id != replication.primary;
-    let Some(member) = replication
-        .members
-        .iter_mut()
-        .find(is_replica)
-        .filter(|_| is_working)
-    else {
-        return true;
-    };
-    if !member.leaving && (follows || !member.may_acknowledge) {
-        set_leaving(member, true);
-    }
-    false
+    let begins = !member.leaving && (follows || !member.may_acknowledge);
+    Fence::Awaited(begins.then(|| members_after(draft, id, MemberEvent::Leave)))
 }
 
-fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, next_round: u64) {
-    let replication = &draft.group.replication;
+/// Decides whether a replica stays, whom it follows, and whether it needs a barrier in the next round.
+fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, next_round: u64) -> Member {
     let id = member.instance;
     let instance = draft.instances.get(&id);
     let is_unwanted = instance.is_none_or(|instance| instance.intent() != InstanceIntent::Same);
@@ -223,19 +247,23 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, 
     let is_down = !member.may_acknowledge && live(context, draft, id).is_none();
     let leaving = is_unwanted && (member.leaving || is_expelled || is_down);
     if leaving != member.leaving {
-        set_leaving(member, leaving);
+        member = member.after(if leaving {
+            MemberEvent::Leave
+        } else {
+            MemberEvent::Stay
+        });
     }
-    let has_joined = instance.is_some_and(|instance| instance.has_completed(hook::MEMBER_JOIN));
+    let (mut member, is_restarting) = planned_restart::follow_restart(context, draft, member);
     // One that is backing off has its role in advance, in case the controllers are gone when it starts.
-    let is_up = |instance: &&Instance| instance.is_backing_off() || live(context, draft, id).is_some();
-    let is_restarting = planned_restart::stays_fenced(context, draft, member);
-    if let Some(instance) = instance
-        .filter(is_up)
-        .filter(|_| has_joined && !leaving && !is_restarting)
+    let can_follow = |instance: &&Instance| {
+        instance.has_completed(hook::MEMBER_JOIN)
+            && (instance.is_backing_off() || live(context, draft, id).is_some())
+    };
+    if !leaving
+        && !is_restarting
+        && let Some(instance) = instance.filter(can_follow)
     {
-        member.follows = instance.incarnation;
-        member.may_acknowledge = true;
-        member.diverged = false;
+        member = member.after(MemberEvent::Follow(instance.incarnation));
     }
     let needs_barrier = if leaving {
         is_expelled || !member.may_acknowledge
@@ -243,78 +271,62 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, member: &mut Member, 
         member.follows != 0 && !member.in_sync
     };
     if member.round == 0 && needs_barrier {
-        member.round = next_round;
+        member = member.after(MemberEvent::AwaitBarrier(next_round));
     }
-    let is_fresh = |role: &&ObservedRole| member.round != 0 && role.round >= member.round;
-    let reported = confirmed(context, draft, replication.primary, RoleAction::Promote).filter(is_fresh);
-    member.target = member.target.or(reported.map(|role| role.position));
-    let role =
-        confirmed(context, draft, id, RoleAction::Follow).filter(|role| role.linked && member.follows != 0);
-    if let Some((role, target)) = role
-        .zip(member.target)
-        .filter(|(role, target)| role.position >= *target)
+    member
+}
+
+/// Takes the position of a replica's barrier from the primary's report, and notes when the replica has reached it.
+fn pass_barrier(context: &Context<'_>, draft: &Draft<'_>, mut member: Member) -> Member {
+    let primary = confirmed(
+        context,
+        draft,
+        draft.group.replication.primary,
+        RoleAction::Promote,
+    );
+    if member.round != 0
+        && member.target.is_none()
+        && let Some(role) = primary.filter(|role| role.round >= member.round)
     {
-        member.trusted = member.follows;
-        member.in_sync |= role.applied() >= target;
-        member.set_tail(Tail::None);
+        member = member.after(MemberEvent::LearnBarrier(role.position));
+    }
+    let role = confirmed(context, draft, member.instance, RoleAction::Follow);
+    match role.zip(member.target) {
+        Some((role, target)) if role.linked && member.follows != 0 && role.position >= target => {
+            let has_applied = role.applied() >= target;
+            member.after(MemberEvent::PassBarrier { has_applied })
+        }
+        _ => member,
     }
 }
 
 /// Rebuilds the record from the instances' own reports, because the primary may have changed since the
-/// snapshot. Returns false while it is waiting for them.
-pub(super) fn recover_from_restore(
-    context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    roles: Option<&Roles>,
-) -> bool {
-    let elects = roles.is_some_and(|roles| roles.election() == Election::Holdfast)
-        && draft.group.stage() != Stage::Bootstrapping;
-    let running = draft.ids(|instance| !has_stopped(context, instance));
-    let is_forced = draft.group.switchover.is_some_and(|request| request.force);
-    if elects && !is_forced && running.iter().any(|id| probed(context, draft, *id).is_none()) {
-        draft.blocked = Some(Reason::AwaitingRoles);
-        return false;
+/// snapshot. There is no election until they have arrived.
+pub(super) fn recover_from_restore(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    if !context.is_shard() {
+        return vec![Decision::EndSection];
     }
-    // Terms and task ids pass any that can have been allocated since the snapshot.
-    let jump = RestoreJump {
-        from: draft.group.restore_epoch,
-        to: context.input.records.service.restore_epoch,
-    };
-    draft.group.restore_epoch = jump.to;
-    draft.group.task = None;
-    draft.group.last_task = jump.advance(draft.group.last_task, RestoreJump::FAST);
-    draft.group.replication.term = jump.advance(draft.group.replication.term, RestoreJump::FAST);
-    if !elects {
-        return true;
+    if is_record_current(context, draft) {
+        return Vec::new();
     }
-    let member = |instance: &Instance| Member {
-        instance: instance.id,
-        may_acknowledge: true,
-        ..Member::default()
-    };
-    draft.group.replication.members = draft.instances.values().map(member).collect();
-    draft.group.replication.primary = 0;
-    begin_failover(context, draft, "the cluster was restored from a snapshot");
-    let claims =
-        |id: &u64| !is_forced && probed(context, draft, *id).is_some_and(|role| role.role == PRIMARY);
-    if let [primary] = running.into_iter().filter(claims).collect::<Vec<u64>>()[..] {
-        choose(
-            context,
-            draft,
+    let elects =
+        context.election() == Some(Election::Holdfast) && draft.group.stage() != Stage::Bootstrapping;
+    let mut decisions = vec![Decision::Role(RoleEvent::Restore { elects })];
+    if !elects || draft.group.switchover.is_some_and(|request| request.force) {
+        return decisions;
+    }
+    let mut running = draft.ids(|instance| !has_stopped(context, instance));
+    if running.iter().any(|id| probed(context, draft, *id).is_none()) {
+        return vec![Decision::Wait(Reason::AwaitingRoles), Decision::EndSection];
+    }
+    running.retain(|id| probed(context, draft, *id).is_some_and(|role| role.role == PRIMARY));
+    if let [primary] = running[..] {
+        let remark = "; the running primary was kept";
+        decisions.push(Decision::Role(RoleEvent::Choose(
             primary,
-            BTreeMap::new(),
-            "; the running primary was kept",
-        );
+            Positions::new(),
+            remark,
+        )));
     }
-    true
-}
-
-/// Starts or cancels a member's departure. Either way it needs a new barrier.
-fn set_leaving(member: &mut Member, leaving: bool) {
-    member.leaving = leaving;
-    member.restart = None;
-    member.follows = 0;
-    member.round = 0;
-    member.target = None;
-    member.in_sync &= leaving;
+    decisions
 }

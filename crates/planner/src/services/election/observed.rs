@@ -1,22 +1,21 @@
 //! Groups that elect their own primary, such as those of Sentinel or Redis Cluster. The planner believes the
 //! claim with the highest epoch, and requests switchovers through a hook.
 
-use std::collections::BTreeMap;
-
 use service_machine::group::{RolePhase, Stage};
-use service_machine::workload::{PRIMARY, REPLICA, hook};
+use service_machine::workload::{Election, PRIMARY, REPLICA, hook};
 use service_machine::{Instance, InstanceState};
 
 use super::switchover::{CATCH_UP_TIMEOUT_MS, SWITCHOVER_RETRY_MS};
-use super::{begin_term, enter, members, probed, record_change, switchover};
+use super::{RoleEvent, members, probed, set_members, switchover};
+use crate::services::decision::{Decision, GroupField};
 use crate::services::{Context, Draft};
 
-pub(super) fn observe_election(context: &Context<'_>, draft: &mut Draft<'_>) {
-    draft.group.replication.members.clear();
+pub(super) fn observe_election(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let mut decisions = set_members(draft, Vec::new());
     if draft.group.stage() == Stage::Bootstrapping {
-        return;
+        return decisions;
     }
-    let replication = draft.group.replication.clone();
+    let replication = &draft.group.replication;
     let has_primary = matches!(replication.phase(), RolePhase::Serving | RolePhase::Demoting);
     let claim = |instance: &Instance| {
         let role = probed(context, draft, instance.id)
@@ -34,40 +33,42 @@ pub(super) fn observe_election(context: &Context<'_>, draft: &mut Draft<'_>) {
             instance.id,
         ))
     };
-    match draft.instances.values().filter_map(claim).max() {
+    let event = match draft.instances.values().filter_map(claim).max() {
         Some((epoch, is_incumbent, _, id)) => {
-            draft.group.replication.epoch = epoch;
-            if !is_incumbent {
-                believe(context, draft, id);
-            } else if !has_primary {
-                enter(context, draft, RolePhase::Serving);
+            decisions.push(Decision::Group(GroupField::Epoch(epoch)));
+            match is_incumbent {
+                false => Some(RoleEvent::Believe(id)),
+                true => (!has_primary).then_some(RoleEvent::Enter(RolePhase::Serving)),
             }
         }
-        None if replication.phase() == RolePhase::Serving
-            && has_resigned(context, draft, replication.primary) =>
-        {
-            enter(context, draft, RolePhase::Vacant)
+        None => {
+            let is_serving = replication.phase() == RolePhase::Serving;
+            (is_serving && has_resigned(context, draft, replication.primary))
+                .then_some(RoleEvent::Enter(RolePhase::Vacant))
         }
-        None => {}
+    };
+    decisions.extend(event.map(Decision::Role));
+    decisions
+}
+
+/// Gives up a switchover that has produced no other claim in time.
+pub(super) fn time_switchover(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    if context.election() != Some(Election::Instances) || replication.phase() != RolePhase::Demoting {
+        return Vec::new();
     }
-    let replication = draft.group.replication.clone();
-    if replication.phase() == RolePhase::Demoting {
-        let has_failed = match replication.waiting_since_ms {
-            0 => draft.has_elapsed(replication.since_ms, switchover::demotion_timeout_ms(context)),
-            since_ms => draft.has_elapsed(since_ms, CATCH_UP_TIMEOUT_MS),
-        };
-        if has_failed {
-            record_change(
-                context,
-                draft,
-                replication.primary,
-                BTreeMap::new(),
-                "switchover failed: no other instance became primary",
-            );
-            draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-            enter(context, draft, RolePhase::Serving);
-        }
+    let has_failed = match replication.waiting_since_ms {
+        0 => draft.has_elapsed(replication.since_ms, switchover::demotion_timeout_ms(context)),
+        since_ms => draft.has_elapsed(since_ms, CATCH_UP_TIMEOUT_MS),
+    };
+    if !has_failed {
+        return Vec::new();
     }
+    let retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
+    vec![
+        Decision::Role(RoleEvent::GiveUpSwitchover),
+        Decision::Group(GroupField::RetryAt(retry_ms)),
+    ]
 }
 
 /// Whether the primary is known to have lost its role. An unreachable one keeps it until another claims it.
@@ -77,23 +78,6 @@ fn has_resigned(context: &Context<'_>, draft: &Draft<'_>, id: u64) -> bool {
         .get(&id)
         .is_none_or(|instance| instance.is_backing_off() || members::has_stopped(context, instance));
     has_stopped || probed(context, draft, id).is_some_and(|role| role.role != PRIMARY)
-}
-
-fn believe(context: &Context<'_>, draft: &mut Draft<'_>, id: u64) {
-    if draft.group.replication.phase() != RolePhase::Demoting {
-        begin_term(context, draft, RolePhase::Serving, "elected by the instances");
-    }
-    let position = |instance: &Instance| Some((instance.id, probed(context, draft, instance.id)?.position));
-    let positions = draft.instances.values().filter_map(position).collect();
-    record_change(
-        context,
-        draft,
-        id,
-        positions,
-        &draft.group.replication.reason.clone(),
-    );
-    draft.group.replication.primary = id;
-    enter(context, draft, RolePhase::Serving);
 }
 
 pub(super) fn observed_role_gate(

@@ -10,11 +10,11 @@
 
 use std::collections::BTreeMap;
 
-use service_machine::group::{Member, Tail};
-use service_machine::workload::{REPLICA, Roles};
-use service_machine::{Instance, InstanceIntent, instance_name};
+use service_machine::group::Member;
+use service_machine::workload::Roles;
+use service_machine::{InstanceIntent, instance_name};
 
-use super::{HAND_OVER_FAILURES, confirmed, live, probed};
+use super::{HAND_OVER_FAILURES, confirmed, live};
 use crate::reason::Reason;
 use crate::services::{Context, Draft, RoleAction};
 
@@ -111,19 +111,6 @@ pub(super) fn has_lost_position(context: &Context<'_>, draft: &Draft<'_>, roles:
 /// rewrite of its file. The built-in recipe reports 0 instead, but the released `redis.toml` and its copies print the offset.
 fn keeps_positions(roles: &Roles) -> bool {
     !roles.probe.iter().any(|word| word.contains("master_repl_offset"))
-}
-
-/// Notes, as a term ends, which members with a tail were assigned to follow but are seen not to have begun. Their positions
-/// are still those of an earlier primary's log.
-pub(super) fn note_unfollowed(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let mut members = std::mem::take(&mut draft.group.replication.members);
-    for member in &mut members {
-        let instance = draft.instances.get(&member.instance);
-        let has_not_begun = instance.is_some_and(Instance::is_backing_off)
-            || probed(context, draft, member.instance).is_some_and(|role| role.role != REPLICA);
-        member.diverged |= member.follows != 0 && member.tail() != Tail::None && has_not_begun;
-    }
-    draft.group.replication.members = members;
 }
 
 /// Whether a member has started less than `limit_ms` ago, or is about to.

@@ -7,10 +7,9 @@ use service_machine::group::RolePhase;
 use service_machine::workload::{Election, hook};
 use service_machine::{Instance, InstanceIntent, InstanceState, instance_name};
 
-use super::{
-    begin_failover, begin_term, choose, confirmed, is_healthy, is_host_stopping, probed, record_change,
-};
+use super::{RoleEvent, confirmed, is_healthy, is_host_stopping, probed};
 use crate::reason::Reason;
+use crate::services::decision::{Decision, GroupField};
 use crate::services::{Context, Draft, RoleAction};
 
 /// How long a switchover waits for the candidate to catch up, or for the probes to show its result.
@@ -63,18 +62,14 @@ fn awaits_agent(context: &Context<'_>, draft: &Draft<'_>, candidate: u64) -> boo
         .any(|host| host.silent_ms > 0 && !host.unreachable)
 }
 
-/// Begins a switchover, unless it has to wait for an agent.
-pub(in crate::services) fn begin_switchover(
+/// The event that begins a switchover, unless that has to wait for an agent.
+pub(in crate::services) fn switchover_to(
     context: &Context<'_>,
-    draft: &mut Draft<'_>,
-    candidate: u64,
-    reason: &str,
-) {
-    if awaits_agent(context, draft, candidate) {
-        return;
-    }
-    begin_term(context, draft, RolePhase::Demoting, reason);
-    draft.group.replication.candidate = candidate;
+    draft: &Draft<'_>,
+    to: u64,
+    reason: &'static str,
+) -> Option<RoleEvent> {
+    (!awaits_agent(context, draft, to)).then_some(RoleEvent::BeginSwitchover { to, reason })
 }
 
 /// Whether replica `to`, or with 0 any, is ready but has no probe result, as just after its agent's restart.
@@ -90,67 +85,52 @@ fn awaits_probe(context: &Context<'_>, draft: &Draft<'_>, to: u64) -> bool {
     })
 }
 
-pub(super) fn take_switchover_request(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn take_switchover_request(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    if replication.phase() != RolePhase::Serving {
+        return vec![Decision::EndSection];
+    }
     let Some(request) = draft.group.switchover else {
-        return;
+        return Vec::new();
     };
-    let elects_itself = context
-        .spec
-        .roles
-        .as_ref()
-        .is_some_and(|roles| roles.election() == Election::Instances);
-    let failure = match switchover_candidate(context, draft, request.to) {
-        _ if elects_itself && !context.spec.hooks.contains_key(hook::SWITCHOVER) => {
-            "the component has no `switchover` hook"
+    let elects_itself = context.election() == Some(Election::Instances);
+    let event = match switchover_candidate(context, draft, request.to) {
+        _ if elects_itself && !context.spec.hooks.contains_key(hook::SWITCHOVER) => Some(
+            RoleEvent::RefuseSwitchover("the component has no `switchover` hook"),
+        ),
+        Some(to) if request.for_eviction => {
+            switchover_to(context, draft, to, "switchover before the primary is evicted")
         }
-        Some(candidate) if awaits_agent(context, draft, candidate) => return,
-        Some(candidate) => {
-            draft.group.switchover = None;
-            let reason = if request.for_eviction {
-                "switchover before the primary is evicted"
-            } else {
-                "switchover requested by an operator"
-            };
-            return begin_switchover(context, draft, candidate, reason);
-        }
+        Some(to) => switchover_to(context, draft, to, "switchover requested by an operator"),
         // The replicas need a moment to follow a new primary.
-        None if !draft.has_elapsed(draft.group.replication.since_ms, CATCH_UP_TIMEOUT_MS) => return,
-        None if awaits_probe(context, draft, request.to) => return,
-        None => "the candidate is not replicating the primary",
+        None if !draft.has_elapsed(replication.since_ms, CATCH_UP_TIMEOUT_MS) => None,
+        None if awaits_probe(context, draft, request.to) => None,
+        None => Some(RoleEvent::RefuseSwitchover(
+            "the candidate is not replicating the primary",
+        )),
     };
-    draft.group.switchover = None;
-    draft.group.replication.term += 1;
-    record_change(
-        context,
-        draft,
-        draft.group.replication.primary,
-        BTreeMap::new(),
-        &format!("switchover failed: {failure}"),
-    );
+    event.map_or(Vec::new(), |event| {
+        vec![Decision::Group(GroupField::NoSwitchover), Decision::Role(event)]
+    })
 }
 
 /// Hands over from a primary with the priority `never`.
-pub(super) fn replace_ineligible_primary(context: &Context<'_>, draft: &mut Draft<'_>) {
+pub(super) fn replace_ineligible_primary(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
     let replication = &draft.group.replication;
     let primary = draft.instances.get(&replication.primary);
     let Some(primary) = primary.filter(|primary| context.priority(primary) == 0) else {
-        draft.group.replication.relays = false;
-        return;
+        return Vec::from_iter(replication.relays.then_some(Decision::Group(GroupField::NoRelay)));
     };
     // A relay serves no clients, so it cannot wait for the end of maintenance.
     if replication.phase() != RolePhase::Serving || (context.is_in_maintenance() && !replication.relays) {
-        return;
+        return Vec::new();
     }
-    let name = instance_name(primary);
-    let retry_ms = replication.retry_ms;
     match switchover_candidate(context, draft, 0) {
-        Some(candidate) if draft.has_elapsed(retry_ms, 0) => begin_switchover(
-            context,
-            draft,
-            candidate,
-            "switchover from an instance with the priority `never`",
-        ),
-        _ => draft.blocked = Some(Reason::IneligiblePrimary(name)),
+        Some(to) if draft.has_elapsed(replication.retry_ms, 0) => {
+            let reason = "switchover from an instance with the priority `never`";
+            Vec::from_iter(switchover_to(context, draft, to, reason).map(Decision::Role))
+        }
+        _ => vec![Decision::Wait(Reason::IneligiblePrimary(instance_name(primary)))],
     }
 }
 
@@ -161,34 +141,45 @@ pub(super) fn demotion_timeout_ms(context: &Context<'_>) -> u64 {
 }
 
 /// Promotes the candidate once it has the fenced primary's whole log, or else lets the primary resume.
-pub(super) fn finish_switchover(context: &Context<'_>, draft: &mut Draft<'_>) {
-    let replication = draft.group.replication.clone();
-    let primary = replication.primary;
-    let candidate = replication.candidate;
+pub(super) fn finish_switchover(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    let (primary, candidate) = (replication.primary, replication.candidate);
+    let retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
+    let fail = |event| {
+        vec![
+            Decision::Group(GroupField::RetryAt(retry_ms)),
+            Decision::Role(event),
+        ]
+    };
     let Some(fenced) = confirmed(context, draft, primary, RoleAction::Demote) else {
         if draft.has_elapsed(replication.since_ms, demotion_timeout_ms(context)) {
-            draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-            begin_failover(context, draft, "the primary could not be fenced for a switchover");
+            return fail(RoleEvent::BeginFailover(
+                "the primary could not be fenced for a switchover",
+            ));
         }
-        return;
+        return Vec::new();
     };
     let mut positions = BTreeMap::from([(primary, fenced.position)]);
     let is_trusted = replication.member(candidate).is_some_and(|member| member.in_sync);
-    let reported = probed(context, draft, candidate).filter(|_| is_trusted);
-    positions.extend(reported.map(|role| (candidate, role.position)));
+    if is_trusted {
+        positions.extend(probed(context, draft, candidate).map(|role| (candidate, role.position)));
+    }
     if replication.may_promote(candidate, 0, &positions) {
-        return choose(context, draft, candidate, positions, "");
+        return vec![Decision::Role(RoleEvent::Choose(candidate, positions, ""))];
     }
-    if replication.waiting_since_ms == 0 {
-        draft.group.replication.waiting_since_ms = context.input.now_ms.max(1);
+    let since_ms = match replication.waiting_since_ms {
+        0 => context.input.now_ms.max(1),
+        since_ms => since_ms,
+    };
+    if is_trusted && !draft.has_elapsed(since_ms, CATCH_UP_TIMEOUT_MS) {
+        return vec![Decision::Group(GroupField::WaitingSince(since_ms))];
     }
-    if !is_trusted || draft.has_elapsed(draft.group.replication.waiting_since_ms, CATCH_UP_TIMEOUT_MS) {
-        let name = draft
-            .instances
-            .get(&candidate)
-            .map_or("the candidate".to_owned(), instance_name);
-        draft.group.replication.reason = format!("switchover failed: {name} did not catch up");
-        draft.group.replication.retry_ms = context.input.now_ms.saturating_add(SWITCHOVER_RETRY_MS);
-        choose(context, draft, primary, positions, "");
-    }
+    let name = draft
+        .instances
+        .get(&candidate)
+        .map_or("the candidate".to_owned(), instance_name);
+    fail(RoleEvent::Resume(
+        format!("switchover failed: {name} did not catch up"),
+        positions,
+    ))
 }

@@ -54,9 +54,9 @@ fn waves_wait_for_health_gates_and_the_approval() {
         let refusal = world.propose(control(PlanControl::Approve));
         assert_eq!(refusal.map(|refusal| refusal.kind()), Some(RefusalKind::Stale));
         until(&mut world, |world| world.endpoints().contains(&2));
-        let ready_ms = world.clock_ms;
+        let ready_ms = world.clock_ms();
         until(&mut world, |world| on_version(world, 2) > 1);
-        assert!(world.clock_ms - ready_ms >= 20_000);
+        assert!(world.clock_ms() - ready_ms >= 20_000);
         world.settle();
         assert_eq!((on_version(&world, 1), on_version(&world, 2)), (2, 4));
         let plan = last_plan(&world.records());

@@ -103,7 +103,7 @@ fn deletion_completes_across_owner_changes() {
             // Each owner commits one step and dies before delivering it.
             world.plan();
             world.claim(&format!("owner {owner}"));
-            world.clock_ms += 1000;
+            world.advance(1000);
         }
         assert_eq!(
             world.records().service.status.phase(),

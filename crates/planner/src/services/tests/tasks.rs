@@ -119,13 +119,16 @@ fn the_successor_of_a_process_waits_for_its_lease() {
     world.round(100);
     let launch = world.records().spec().expect("a spec").launch.clone();
     let stopped_ms =
-        world.clock_ms + launch.on_disconnect.expect("a lease").stop_after_ms + launch.stop_grace_ms;
+        world.clock_ms() + launch.on_disconnect.expect("a lease").stop_after_ms + launch.stop_grace_ms;
     world.disconnect(world.records().instances[0].host);
     while world.launches() == 1 {
         world.round(1000);
-        assert!(world.clock_ms < stopped_ms + 2 * MINUTE_MS, "it was not repeated");
+        assert!(
+            world.clock_ms() < stopped_ms + 2 * MINUTE_MS,
+            "it was not repeated"
+        );
     }
-    assert!(world.clock_ms > stopped_ms);
+    assert!(world.clock_ms() > stopped_ms);
 }
 
 #[derive(Clone, Debug)]

@@ -68,12 +68,12 @@ fn replacement_waits_for_the_lease_and_the_returning_instance_gets_no_other() {
     let old = first(&world);
     let stop_grace_ms = world.records().spec().expect("a spec").launch.stop_grace_ms;
     world.disconnect(old.host);
-    let disconnected_ms = world.clock_ms;
+    let disconnected_ms = world.clock_ms();
     while world.launches() == 1 {
         world.round(500);
-        assert!(world.clock_ms < disconnected_ms + 60_000, "it was not replaced");
+        assert!(world.clock_ms() < disconnected_ms + 60_000, "it was not replaced");
     }
-    assert!(world.clock_ms > disconnected_ms + 1000 + 20_000 + stop_grace_ms);
+    assert!(world.clock_ms() > disconnected_ms + 1000 + 20_000 + stop_grace_ms);
     world.heal(old.host);
     world.plan();
     assert_eq!(

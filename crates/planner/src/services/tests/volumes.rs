@@ -10,7 +10,7 @@ use super::world::World;
 
 fn running(change: impl FnOnce(&mut Spec)) -> World {
     let mut world = World::new();
-    world.has_data = true;
+    world.model.programs.has_no_data = false;
     world.apply("good", change);
     world.settle();
     world
@@ -57,7 +57,7 @@ fn data_of_a_lost_host_is_retained_from_its_return_and_then_erased() {
 #[test]
 fn replacement_of_an_instance_that_was_loading_a_backup_loads_it_too() {
     let mut world = World::new();
-    world.has_data = true;
+    world.model.programs.has_no_data = false;
     world.apply("good", |spec| {
         stateful(1)(spec);
         spec.restore_from = "default/old/20260301T120000Z-1".to_owned();

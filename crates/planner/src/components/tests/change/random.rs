@@ -40,7 +40,7 @@ fn random_event(world: &mut World, random: &mut Random, spec: &mut Spec) {
         11 if random.once_in(3) => world.commit(Change::Restart(Restart {
             restarts: world.records.service.restarts + 1,
         })),
-        12 => world.host(1).draining = true,
+        12 => world.host(1).observed.draining = true,
         _ => world.heal(),
     }
 }

@@ -1,11 +1,11 @@
-//! Queries on the fixture, for assertions and diagnosis.
+//! Queries on a model with the database of these tests.
 
 use checker::database::{Database, Role};
 use service_machine::group::RolePhase;
 use service_machine::{Group, Instance, InstanceState, Phase, instance_name};
 
-use super::World;
-use crate::components::tests::shard;
+use super::shard;
+use super::world::World;
 
 impl World {
     /// Describes why the service has not converged: all desired instances ready, one primary per group that has
@@ -39,11 +39,11 @@ impl World {
         {
             return Some(format!("{} is not replicating", group.id));
         }
-        (self.programs.now_ms < self.last_step_ms + 1000).then(|| "steps are still being planned".to_owned())
+        (self.programs.now_ms < self.changed_ms + 1000).then(|| "steps are still being planned".to_owned())
     }
 
     fn is_replicating(&self, group: &Group) -> bool {
-        let database = &self.programs.databases[&group.id];
+        let database = &self.programs.ledger.shards[&group.id];
         let replication = &group.replication;
         let has_role = |id: &u64| {
             database.status(*id).is_some_and(|status| match status.role {
@@ -58,14 +58,6 @@ impl World {
         replication.phase() == RolePhase::Serving && are_current && group.instances.iter().all(has_role)
     }
 
-    pub fn instance(&self, id: u64) -> &Instance {
-        self.records.instance(id).expect("the instance exists")
-    }
-
-    pub fn name(&self, id: u64) -> String {
-        instance_name(self.instance(id))
-    }
-
     /// The first shard of the database.
     pub fn group(&self) -> &Group {
         &self.records.groups[&shard(0)]
@@ -73,7 +65,8 @@ impl World {
 
     pub fn database(&mut self) -> &mut Database {
         self.programs
-            .databases
+            .ledger
+            .shards
             .get_mut(&shard(0))
             .expect("the group has started")
     }
@@ -94,26 +87,6 @@ impl World {
         ids.sort_by_key(|id| *id != self.primary());
         ids.try_into().expect("the group has that many instances")
     }
-
-    /// The journal's entries with one of `actions`, as `ACTION NAME`.
-    pub fn journal(&self, actions: &[&str]) -> Vec<String> {
-        let entries = self
-            .programs
-            .journal
-            .iter()
-            .filter(|(_, action, _)| actions.contains(&action.as_str()));
-        entries
-            .map(|(_, action, name)| format!("{action} {name}"))
-            .collect()
-    }
-
-    /// Counts the data directories on all hosts.
-    pub fn directories(&self) -> usize {
-        self.hosts
-            .values()
-            .map(|host| host.agent.report().directories.len())
-            .sum()
-    }
 }
 
 /// Prints what a failed test needs for its diagnosis.
@@ -123,7 +96,7 @@ impl Drop for World {
             return;
         }
         let journal = &self.programs.journal;
-        for (at_ms, action, name) in &journal[journal.len().saturating_sub(100)..] {
+        for (at_ms, action, name) in &journal[journal.len().saturating_sub(400)..] {
             println!("{at_ms}: {action} {name}");
         }
         for instance in &self.records.instances {

@@ -2,22 +2,24 @@
 
 use std::rc::Rc;
 
-use machine::command::Body;
 use machine::outcome::CommandResult;
 use service_machine::command::{Admit, Change, SetPolicies};
 use service_machine::guard::{Decision, action};
 use service_machine::policy::{Budgets, GuardPolicy, SITE_LABEL};
 use service_machine::{Desired, Instance, InstanceState, ServiceRecords};
 
-use super::{SPACE, World};
+use super::World;
 
 impl World {
     /// Puts the hosts into two sites and three zones.
     pub fn label_hosts(&mut self) {
         for (id, host) in &mut self.hosts {
-            host.labels
+            host.observed
+                .labels
                 .insert(SITE_LABEL.to_owned(), format!("site-{}", id % 2));
-            host.labels.insert("zone".to_owned(), format!("zone-{}", id % 3));
+            host.observed
+                .labels
+                .insert("zone".to_owned(), format!("zone-{}", id % 3));
         }
     }
 
@@ -41,20 +43,14 @@ impl World {
             bypassed: false,
             marks_switchover: true,
         });
-        let command = machine::Command {
-            slot: u32::from(SPACE.slot.0),
-            namespace: SPACE.namespace.0,
-            body: Some(Body::from(admit)),
-            ..machine::Command::default()
-        };
-        let result = self.state.apply(self.programs.now_ms, command);
+        let result = self.apply_body(admit.into());
         let Some(CommandResult::Decision(decision)) = result else {
             panic!("expected a decision, got {result:?}");
         };
         let records = self.read();
         check_permits(&self.records, &records);
         let group = self.instance(instance).group_id();
-        self.planner.mark_changed([group]);
+        self.controller.planner.mark_changed([group]);
         self.records = Rc::new(records);
         decision
     }
