@@ -77,6 +77,8 @@ pub(crate) struct Directive {
     pub(crate) may_finish_removal: bool,
     /// It is this shard's turn to be added or removed.
     pub(crate) may_reshard: bool,
+    /// Data is moving between the shards of its component, so no switchover may begin.
+    pub(crate) keeps_primary: bool,
     /// The group loads a backup, if it is one of the first of its component.
     pub(crate) restores: bool,
     /// The backup operation for which the group may upload its part.
@@ -101,6 +103,7 @@ impl Directive {
             erases: service.desired() == Desired::Deleted,
             may_finish_removal: false,
             may_reshard: false,
+            keeps_primary: false,
             restores: false,
             backup: None,
             last_backup: None,

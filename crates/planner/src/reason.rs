@@ -105,6 +105,8 @@ pub(crate) enum Reason {
         /// A clause for each fenced replica that does not count.
         doubts: String,
     },
+    #[error("no primary: {0}, and it has no replica; it resumes once it runs again")]
+    OnlyMemberDown(String),
     #[error(
         "no primary: the last one, {primary}, has returned with less data than {ahead}; choose one with `holdfast service \
          switchover --to INSTANCE --force`"
@@ -191,6 +193,7 @@ impl Reason {
         match self {
             Reason::AwaitingRoles
             | Reason::NoPrimary { .. }
+            | Reason::OnlyMemberDown(_)
             | Reason::StalePrimary { .. }
             | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary
@@ -238,6 +241,7 @@ impl Reason {
             Reason::FailoverSuspended(_) | Reason::Maintenance(_) => ReasonKind::Maintenance,
             Reason::MoveNeedsPrimary { .. }
             | Reason::NoPrimary { .. }
+            | Reason::OnlyMemberDown(_)
             | Reason::StalePrimary { .. }
             | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary

@@ -7,6 +7,7 @@
 //! | Update | In the same order, `max_shards` shards at a time. A change of settings applies everywhere |
 //! | Stop and delete | The reverse of the start order |
 //! | Resharding | One shard per component at a time: new ones from the lowest, then old ones from the highest |
+//! | Switchovers and resharding | Never together in a component that elects its own primaries |
 //!
 //! [`crate::change`] decides whose turn it is in an update or a restart.
 
@@ -14,10 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use service_machine::group::{Replication, RolePhase, Stage};
 use service_machine::workload::{Election, hook};
-use service_machine::{Desired, Group, GroupId, Operation, OperationState, Phase, ServiceRecords, Spec};
+use service_machine::{
+    Desired, Group, GroupId, Instance, InstanceIntent, InstanceState, Operation, OperationState, Phase,
+    ServiceRecords, Spec,
+};
 
 use super::Directive;
-use crate::change::{Changes, CommonHolds};
+use crate::change::{Changes, CommonHolds, instances_of};
 use crate::driver::Snapshot;
 
 /// Maximum number of groups that one step creates.
@@ -25,6 +29,9 @@ const NEW_GROUPS_PER_STEP: usize = 64;
 /// Maximum number of groups that run their `dump` hook concurrently. The snapshot scheduler's permits usually
 /// allow fewer.
 const CONCURRENT_DUMPS: usize = 64;
+const RESHARD_HOOKS: [&str; 2] = [hook::SHARD_ADD, hook::SHARD_REMOVE];
+/// A resharding hook that has failed this often no longer holds up switchovers, because an update may have to repair it.
+const RESHARD_FAILURES: u32 = 3;
 
 /// The groups of one component, by shard.
 pub fn groups_of<'a>(
@@ -113,6 +120,7 @@ pub(super) struct Rules {
     waits_for: Option<String>,
     may_stop: bool,
     may_finish_removal: bool,
+    keeps_primaries: bool,
     /// The operation of the backup to which the component contributes.
     backup: Option<u64>,
     /// While a group is being upgraded, the service's latest backup.
@@ -130,6 +138,8 @@ struct Coordinator<'a> {
     rules: Rules,
     /// The shard that is added or removed next.
     resharding: Option<u32>,
+    /// Whether that shard may run its hook now.
+    may_run_hook: bool,
 }
 
 impl<'a> Directives<'a> {
@@ -187,6 +197,34 @@ fn is_dumping(group: &Group) -> bool {
     group.task.as_ref().is_some_and(|task| task.hook == hook::DUMP)
 }
 
+/// Whether a component elects its own primaries, and has a hook that moves data between its shards.
+fn moves_data_by_itself(part: &Spec) -> bool {
+    let elects_itself = part
+        .roles
+        .as_ref()
+        .is_some_and(|roles| roles.election() == Election::Instances);
+    elects_itself && RESHARD_HOOKS.iter().any(|name| part.hooks.contains_key(*name))
+}
+
+/// Whether the shard whose turn it is runs its hook, or waits for nothing else to begin with it.
+fn is_resharding_due(all: &ServiceRecords, group: &Group) -> bool {
+    let mut tasks = group.task.iter();
+    if let Some(task) = tasks.find(|task| RESHARD_HOOKS.contains(&&*task.hook)) {
+        return task.failures < RESHARD_FAILURES;
+    }
+    let is_awaited = |instance: &Instance| {
+        instance.holds_ordinal()
+            && instance.intent() == InstanceIntent::Same
+            && instance.state() != InstanceState::Ready
+    };
+    group.replication.phase() == RolePhase::Serving
+        && match group.stage() {
+            Stage::Adding => !instances_of(all, Some(group)).any(is_awaited),
+            Stage::Removing => group.status.phase() != Phase::Terminating,
+            Stage::Bootstrapping | Stage::Active | Stage::Removed => false,
+        }
+}
+
 impl<'a> Coordinator<'a> {
     fn new(snapshot: Snapshot<'a>, name: &str, changes: &'a Changes<'a>) -> Coordinator<'a> {
         let Snapshot {
@@ -216,12 +254,21 @@ impl<'a> Coordinator<'a> {
         let own = &census.component(name).groups;
         let next_removed = own.next_to_remove.0.filter(|_| own.wanted == shards(name));
         let next = own.next_to_add.0.or(next_removed).filter(|_| !changes.keeps_size);
+        let turn = own.first_resharding.0.or(next);
+        // Such members also keep the map of the keys, and a change of primary during a move can split a shard in it. Both
+        // sides decide from the committed records, so they cannot begin in the same step.
+        let excludes_switchovers = part.is_some_and(moves_data_by_itself);
+        let group = turn.and_then(|shard| all.groups.get(&group_id(name, shard)));
+        let keeps_primaries =
+            excludes_switchovers && group.is_some_and(|group| is_resharding_due(all, group));
+        let may_begin = !excludes_switchovers || (keeps_primaries && own.switching == 0);
         Coordinator {
             all,
             spec,
             part,
             changes,
-            resharding: own.first_resharding.0.or(next),
+            resharding: turn,
+            may_run_hook: may_begin || own.first_resharding.0.is_some(),
             rules: Rules {
                 version: all.service.version,
                 restarts: all.service.restarts,
@@ -229,6 +276,7 @@ impl<'a> Coordinator<'a> {
                 waits_for: waits_for.map(str::to_owned),
                 may_stop: later.all(|other| is_stopped(&other.name)),
                 may_finish_removal: own.abandoned_and_running == 0,
+                keeps_primaries,
                 backup: backup.map(|backup| backup.id),
                 last_backup: all.last_backup().filter(|_| own.upgrading > 0).cloned(),
                 holds: changes.common_holds(name),
@@ -270,7 +318,8 @@ impl<'a> Coordinator<'a> {
             abandons: self.part.is_none(),
             erases: self.rules.desired == Desired::Deleted,
             may_finish_removal: self.rules.may_finish_removal,
-            may_reshard: self.resharding == Some(group.id.shard),
+            may_reshard: self.resharding == Some(group.id.shard) && self.may_run_hook,
+            keeps_primary: self.rules.keeps_primaries,
             restores: self.all.backup_to_load(&group.id.component).is_some(),
             backup: None,
             last_backup: group

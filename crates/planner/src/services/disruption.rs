@@ -261,7 +261,10 @@ fn need_for(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance, desir
     if !has_copy || (!is_ready && draft.has_elapsed(instance.since_ms, BROKEN_AFTER_MS)) {
         return Need::Dispensable;
     }
-    if instance.intent() != InstanceIntent::Offline && may_have_lost_primary(context, draft, instance) {
+    if instance.intent() == InstanceIntent::Offline {
+        return need_while_offline(context, draft, instance);
+    }
+    if may_have_lost_primary(context, draft, instance) {
         return Need::UntilOthersAreHealthy;
     }
     let others = draft
@@ -276,7 +279,6 @@ fn need_for(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance, desir
     // A group without a spare instance cannot be changed without an outage, which its spec therefore accepts.
     let needed = context.needed_to_serve();
     if context.spec.roles.is_some()
-        && instance.intent() != InstanceIntent::Offline
         && healthy < needed
         && desired >= needed + usize::from(instance.holds_ordinal() || waiting > 0)
     {
@@ -286,14 +288,35 @@ fn need_for(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance, desir
             Need::UntilOthersAreHealthy
         };
     }
-    let has_enough = match instance.intent() {
-        InstanceIntent::Offline => true,
-        InstanceIntent::Same => context.spec.roles.is_none() || healthy + 1 >= expected,
+    let has_enough = if instance.intent() == InstanceIntent::Same {
+        context.spec.roles.is_none() || healthy + 1 >= expected
+    } else {
         // A replacement without a host may be waiting for this instance's port or capacity.
-        InstanceIntent::Gone => healthy + waiting >= expected && (healthy > 0 || expected == 0),
+        healthy + waiting >= expected && (healthy > 0 || expected == 0)
     };
     if has_enough {
         Need::Dispensable
+    } else {
+        Need::UntilOthersAreHealthy
+    }
+}
+
+/// A member that is put offline stays in the group while commits need its acknowledgement. Of several, the oldest goes first
+/// and the primary last.
+fn need_while_offline(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Need {
+    let needed = context.needed_to_serve();
+    let is_healthy = |other: &&Instance| election::is_healthy(context, draft, other);
+    let online = draft
+        .holders()
+        .filter(|other| other.intent() == InstanceIntent::Same);
+    let turn = |one: &Instance| (one.id == draft.group.replication.primary, one.id);
+    let later = draft
+        .holders()
+        .filter(|other| other.intent() == InstanceIntent::Offline && turn(other) > turn(instance));
+    if needed == 1 || online.clone().chain(later).filter(is_healthy).count() >= needed {
+        Need::Dispensable
+    } else if online.count() < needed {
+        Need::UntilOperatorActs
     } else {
         Need::UntilOthersAreHealthy
     }

@@ -1,10 +1,13 @@
 //! The steps of an update or a restart: restarts, switchovers, and the gates between waves and components.
 
-use service_machine::{Instance, ServiceRecords, Spec};
+use std::cmp::Ordering;
+
+use service_machine::{ServiceRecords, Spec};
 
 use super::sizes::SizeSteps;
 use super::{Dag, PlanStep, StepAction, StepState};
-use crate::change::waves::{Shard, Waves};
+use crate::change::instances_of;
+use crate::change::waves::{Member, Shard, Waves, can_hand_over};
 
 /// What the steps of one component depend on.
 struct Component<'a> {
@@ -15,13 +18,14 @@ struct Component<'a> {
 
 impl Component<'_> {
     /// Whether an instance gets the target without another process.
-    fn reloads(&self, instance: &Instance, is_stale: bool) -> bool {
+    fn reloads(&self, member: &Member<'_>) -> bool {
+        let instance = member.instance;
         let Component { all, waves, .. } = self;
-        if !is_stale {
+        if !member.is_stale {
             return waves.reloads || instance.is_reloading();
         }
         let own = all.part(instance.version, waves.name);
-        (waves.reloads || instance.restarts == all.service.restarts)
+        (waves.reloads || !member.is_restarted)
             && own.is_some_and(|own| !waves.part.restarts_instance(own, instance.ordinal))
     }
 }
@@ -123,16 +127,31 @@ impl Dag {
         let has_ended = shard
             .group
             .is_some_and(|group| group.status.rollout.is_none() && group.started);
-        for member in shard.members.iter().filter(|member| member.wave == index) {
+        // A group with roles reaches its size first. The members that would be restarted first are the likeliest to leave.
+        let size = waves.part.scaling.min as usize;
+        let holders = instances_of(component.all, shard.group).filter(|instance| instance.holds_ordinal());
+        let existing = if sizes.is_some() { holders.count() } else { size };
+        let surplus = existing
+            .saturating_sub(size)
+            .min(shard.members.len().saturating_sub(1));
+        let switches_over = match existing.cmp(&size) {
+            Ordering::Less => can_hand_over(waves.part),
+            Ordering::Equal => shard.can_switch_over(waves.part),
+            Ordering::Greater => size > 1 && shard.can_switch_over(waves.part),
+        };
+        for member in shard.members[surplus..]
+            .iter()
+            .filter(|member| member.wave == index)
+        {
             let waits = member.is_ready() || all_wait;
             let mut after = gates[..if waits { gates.len() } else { 0 }].to_vec();
-            let reloads = component.reloads(member.instance, member.is_stale);
+            let reloads = component.reloads(member);
             if member.is_ready() && !member.has_started() && !reloads {
                 after.extend(sizes.into_iter().flatten());
             }
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
                 after.extend(&steps[first..]);
-                if !reloads && (is_demoting || shard.can_switch_over(waves.part)) {
+                if !reloads && (is_demoting || switches_over) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
                     let step = PlanStep::of_instance(

@@ -126,9 +126,9 @@ impl Dag {
                     }
                 });
                 let step = PlanStep::of_shard(action, name, shard, StepState::new(has_started, is_done));
-                // A shard whose removal was taken back keeps its turn.
+                // A shard whose hook is running keeps its turn, also if its addition or removal was taken back.
                 let mut tasks = group.into_iter().flat_map(|group| &group.task);
-                let has_turn = tasks.any(|task| task.hook == hook::SHARD_REMOVE);
+                let has_turn = tasks.any(|task| [hook::SHARD_ADD, hook::SHARD_REMOVE].contains(&&*task.hook));
                 let id = self.push(step, if has_turn { &[] } else { &previous });
                 previous = Vec::from_iter(has_hook.then_some(id));
             }

@@ -41,6 +41,8 @@ pub(in crate::change) struct Member<'a> {
     pub(in crate::change) instance: &'a Instance,
     /// Whether it has to be restarted, or is being stopped for that.
     pub(in crate::change) is_stale: bool,
+    /// Whether a request for a restart concerns it.
+    pub(in crate::change) is_restarted: bool,
     pub(in crate::change) is_primary: bool,
     pub(super) priority: Priority,
     /// Index of its wave among the service's own.
@@ -65,6 +67,14 @@ pub(in crate::change) struct Shard<'a> {
     pub(in crate::change) keeps_order: bool,
     /// Whether it has never held data and no stable template could start it, so that no wave holds it.
     pub(in crate::change) is_exempt: bool,
+}
+
+/// Whether a primary with this spec can hand over its role to a replica.
+pub(in crate::change) fn can_hand_over(part: &Spec) -> bool {
+    let can_switch = |election| election == Election::Holdfast || part.hooks.contains_key(hook::SWITCHOVER);
+    part.roles
+        .as_ref()
+        .is_some_and(|roles| can_switch(roles.election()))
 }
 
 /// What decides which instances of a component are members, besides their own records.
@@ -229,7 +239,10 @@ impl<'a> ShardReader<'a> {
         } else {
             Priority::Exposed
         };
-        is_member.then(|| Member::new(instance, is_stale, is_primary, priority))
+        is_member.then(|| Member {
+            is_restarted: self.is_restarted(instance.restarts),
+            ..Member::new(instance, is_stale, is_primary, priority)
+        })
     }
 }
 
@@ -239,6 +252,7 @@ impl<'a> Member<'a> {
         let mut member = Member {
             instance,
             is_stale,
+            is_restarted: false,
             is_primary,
             priority,
             wave: UNASSIGNED,
@@ -312,14 +326,8 @@ impl<'a> Shard<'a> {
 
     /// Whether the primary hands over its role before it is restarted.
     pub(in crate::change) fn can_switch_over(&self, part: &Spec) -> bool {
-        let can_switch =
-            |election| election == Election::Holdfast || part.hooks.contains_key(hook::SWITCHOVER);
         let mut replicas = self.members.iter().filter(|member| !member.is_primary);
-        replicas.any(|member| member.instance.intent() == InstanceIntent::Same)
-            && part
-                .roles
-                .as_ref()
-                .is_some_and(|roles| can_switch(roles.election()))
+        replicas.any(|member| member.instance.intent() == InstanceIntent::Same) && can_hand_over(part)
     }
 
     /// Whether its primary is handing over its role.

@@ -1,12 +1,12 @@
 //! The state machine's check of commands and steps, whichever path a change takes.
 
-use checker::database::Loss;
+use checker::database::{Loss, Role};
 use machine::testing::SPACE;
 use service_machine::change::PlanControl;
 use service_machine::command::{AttachVolume, Cancel, Rollback};
 use service_machine::group::{RolePhase, Stage};
 use service_machine::safety::SafetyCheck;
-use service_machine::workload::Component;
+use service_machine::workload::{Component, Election, hook};
 use service_machine::{
     Cause, Change, Desired, Event, Family, GroupStep, InstanceIntent, InstanceState, Reconcile,
     ServiceCommand, Spec, Step, read,
@@ -15,6 +15,7 @@ use service_machine::{
 use super::world::{World, apply};
 use super::{database, shard};
 use crate::change::tests::control;
+use crate::change::{Proposal, preview};
 
 fn sharded(shards: u32, instances: u32, acks: u32) -> Component {
     Component {
@@ -209,4 +210,115 @@ fn an_asynchronous_group_keeps_its_rows_when_all_members_stop() {
         let primary = world.primary();
         assert!(world.database().is_complete(primary));
     }
+}
+
+/// Does what members that elect their own primary do after a restart.
+fn rejoin(world: &mut World) {
+    for (id, group) in &world.records.groups {
+        let (database, primary) = (world.programs.ledger.shard(id), group.replication.primary);
+        for member in database.running() {
+            let is_fenced = database
+                .status(member)
+                .is_some_and(|status| status.role == Role::Fenced);
+            if is_fenced && ![0, member].contains(&primary) {
+                database.follow(member, primary);
+            }
+        }
+    }
+}
+
+#[test]
+fn no_self_elected_primary_changes_while_data_moves_between_shards() {
+    for (from, to) in [(3, 2), (2, 3)] {
+        for delay_ms in (0..3000).step_by(100) {
+            let mut component = database(
+                2,
+                0,
+                &[
+                    hook::MEMBER_JOIN,
+                    hook::SWITCHOVER,
+                    hook::SHARD_ADD,
+                    hook::SHARD_REMOVE,
+                ],
+            );
+            component.shards = from;
+            let roles = component.spec.roles.as_mut().expect("it has roles");
+            roles.set_election(Election::Instances);
+            let mut world = World::running(&[component.clone()]);
+            world.programs.is_noisy = true;
+            component.spec.launch.command = vec!["second".to_owned()];
+            world.apply(&[component.clone()]);
+            let edit_ms = world.now_ms() + delay_ms;
+            world.until(|world| {
+                rejoin(world);
+                world.now_ms() >= edit_ms
+            });
+            component.shards = to;
+            world.apply(&[component]);
+            world.until(|world| {
+                rejoin(world);
+                let groups = world.records.groups.values();
+                let mut tasks = groups.clone().flat_map(|group| &group.task);
+                let moves_data =
+                    tasks.any(|task| [hook::SHARD_ADD, hook::SHARD_REMOVE].contains(&&*task.hook));
+                let mut phases = groups.map(|group| group.replication.phase());
+                assert!(
+                    !moves_data || phases.all(|phase| phase != RolePhase::Demoting),
+                    "after {delay_ms} ms"
+                );
+                world.gap().is_none()
+            });
+        }
+    }
+}
+
+#[test]
+fn putting_members_offline_never_stops_the_commits() {
+    for order in [[1, 2, 0], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
+        for pause_ms in [0, 300, 5000] {
+            let mut world = World::running(&[database(3, 1, &[])]);
+            let members: [u64; 3] = world.members();
+            for index in order {
+                world.set_intent(members[index], InstanceIntent::Offline);
+                world.run_for(pause_ms);
+            }
+            world.run_for(40_000);
+            let before = world.database().acknowledged().len();
+            world.run_for(1000);
+            assert!(
+                world.database().acknowledged().len() > before,
+                "{order:?}, {pause_ms} ms"
+            );
+            let reason = &world.group().status.reason;
+            assert!(reason.contains("2 must stay ready"), "{reason}");
+        }
+    }
+}
+
+#[test]
+fn a_plan_restarts_only_the_members_that_stay() {
+    let actions = |from: u32, to: u32| {
+        let world = World::running(&[database(from, 0, &[])]);
+        let mut next = database(to, 0, &[]);
+        next.spec.launch.command = vec!["second".to_owned()];
+        let spec = Spec {
+            components: vec![next],
+            ..Spec::default()
+        };
+        let (_, dag) = preview(&world.records, Proposal::Apply(Box::new(spec.with_defaults())));
+        let names: Vec<&str> = dag.steps.iter().map(|step| step.action.name()).collect();
+        (names.join(" "), dag.order.join(""))
+    };
+    let (steps, order) = actions(3, 1);
+    assert_eq!(steps, "remove remove restart");
+    assert!(
+        order.ends_with("the only member; no member is spare, so writes wait during a restart"),
+        "{order}"
+    );
+    let (steps, order) = actions(1, 3);
+    assert_eq!(steps, "add add switchover restart");
+    assert_eq!(
+        order,
+        "db: grow from 1 to 3, then restart each member, the primary last"
+    );
 }

@@ -233,6 +233,9 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &Draft<'_>, roles: &
             Reason::FailoverSuspended(replication.reason.clone())
         } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
             Reason::NoEligiblePrimary
+        } else if draft.instances.keys().eq([&replication.primary]) && replication.replicas().next().is_none()
+        {
+            Reason::OnlyMemberDown(replication.reason.clone())
         } else {
             vetoed.unwrap_or(Reason::NoPrimary {
                 cause: replication.reason.clone(),
@@ -254,6 +257,8 @@ fn doubts(context: &Context<'_>, draft: &Draft<'_>) -> String {
             "has not applied what it has received"
         } else if member.trusted == 0 {
             "has not caught up since it started, so it may have lost writes that it had acknowledged"
+        } else if !member.in_sync {
+            "has not finished copying the data"
         } else {
             return None;
         };

@@ -62,14 +62,18 @@ fn awaits_agent(context: &Context<'_>, draft: &Draft<'_>, candidate: u64) -> boo
         .any(|host| host.silent_ms > 0 && !host.unreachable)
 }
 
-/// The event that begins a switchover, unless that has to wait for an agent.
+/// The event that begins a switchover, unless that has to wait for an agent or for the end of a resharding.
 pub(in crate::services) fn switchover_to(
     context: &Context<'_>,
     draft: &Draft<'_>,
     to: u64,
     reason: &'static str,
 ) -> Option<RoleEvent> {
-    (!awaits_agent(context, draft, to)).then_some(RoleEvent::BeginSwitchover { to, reason })
+    // A host that shuts down would end the primary anyway.
+    let awaits_resharding =
+        context.directive.keeps_primary && !is_host_stopping(context, draft, draft.group.replication.primary);
+    (!awaits_resharding && !awaits_agent(context, draft, to))
+        .then_some(RoleEvent::BeginSwitchover { to, reason })
 }
 
 /// Whether replica `to`, or with 0 any, is ready but has no probe result, as just after its agent's restart.
