@@ -79,6 +79,8 @@ pub(crate) struct Directive {
     pub(crate) may_reshard: bool,
     /// Data is moving between the shards of its component, so no switchover may begin.
     pub(crate) keeps_primary: bool,
+    /// The desired version has other `acks`, and is held back until the group has a primary.
+    pub(crate) defers_acks: bool,
     /// The group loads a backup, if it is one of the first of its component.
     pub(crate) restores: bool,
     /// The backup operation for which the group may upload its part.
@@ -104,6 +106,7 @@ impl Directive {
             may_finish_removal: false,
             may_reshard: false,
             keeps_primary: false,
+            defers_acks: false,
             restores: false,
             backup: None,
             last_backup: None,

@@ -118,7 +118,8 @@ fn has_started(step: &PlanStep, before: &ServiceRecords, after: &ServiceRecords)
         (StepAction::Switchover, _) => group.is_some_and(|group| {
             let old = &before.groups[&group.id].replication;
             let new = &group.replication;
-            new.term > old.term && new.reason.contains("is restarted")
+            // Before its rollout, a group restarts only for an option, which is no step of a plan.
+            group.status.rollout.is_some() && new.term > old.term && new.reason.contains("is restarted")
         }),
         (StepAction::Move, Some((_, new))) => new.intent() == InstanceIntent::Gone,
         (StepAction::AddShard, _) => runs(hook::SHARD_ADD),

@@ -320,6 +320,7 @@ impl<'a> Coordinator<'a> {
             may_finish_removal: self.rules.may_finish_removal,
             may_reshard: self.resharding == Some(group.id.shard) && self.may_run_hook,
             keeps_primary: self.rules.keeps_primaries,
+            defers_acks: self.awaits_primary(group),
             restores: self.all.backup_to_load(&group.id.component).is_some(),
             backup: None,
             last_backup: group
@@ -330,23 +331,43 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    /// Whether `part` would make a primary wait for acknowledgements that its replicas cannot give yet. The group grows first.
-    fn awaits_replicas(&self, group: &Group, part: &Spec) -> bool {
+    /// The group's `acks` and the desired ones, if Holdfast elects its primary in both versions.
+    fn acks(&self, group: &Group) -> Option<(usize, usize)> {
         let acks = |part: &Spec| {
             let roles = part.roles.as_ref()?;
             (roles.election() == Election::Holdfast).then_some(roles.acks as usize)
         };
-        let current = self.all.part(group.version, &group.id.component).and_then(acks);
-        let in_sync = group
-            .replication
-            .replicas()
-            .filter(|replica| replica.in_sync)
-            .count();
-        current
-            .zip(acks(part))
-            .is_some_and(|(old, new)| new > old.max(in_sync))
+        let current = self.all.part(group.version, &group.id.component);
+        current.and_then(acks).zip(self.part.and_then(acks))
+    }
+
+    /// Whether the desired `acks` would make a primary wait for acknowledgements that its replicas cannot give yet. The group
+    /// grows first.
+    fn awaits_replicas(&self, group: &Group) -> bool {
+        let in_sync = group.replication.replicas().filter(|replica| replica.in_sync);
+        self.acks(group)
+            .is_some_and(|(old, new)| new > old.max(in_sync.count()))
             && group.started
             && group.replication.phase() == RolePhase::Serving
+    }
+
+    /// Whether `acks` would change while no primary serves. The next one has to be chosen by the `acks` under which the writes
+    /// so far were acknowledged.
+    fn awaits_primary(&self, group: &Group) -> bool {
+        let replication = &group.replication;
+        let is_running = |primary: &Instance| {
+            primary.incarnation == replication.incarnation
+                && matches!(primary.state(), InstanceState::Ready | InstanceState::NotReady)
+        };
+        let is_serving = || {
+            replication.phase() == RolePhase::Serving
+                && self.rules.desired == Desired::Running
+                && self.all.instance(replication.primary).is_some_and(is_running)
+        };
+        self.acks(group).is_some_and(|(old, new)| new != old)
+            && group.stage() != Stage::Bootstrapping
+            && replication.phase() != RolePhase::Vacant
+            && !is_serving()
     }
 
     fn may_update(&self, group: &Group, retires: bool, changes: &Changes) -> bool {
@@ -358,7 +379,7 @@ impl<'a> Coordinator<'a> {
         else {
             return false;
         };
-        if self.awaits_replicas(group, part) {
+        if self.awaits_replicas(group) || self.awaits_primary(group) {
             return false;
         }
         let changes_launch = || {

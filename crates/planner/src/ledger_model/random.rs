@@ -57,3 +57,9 @@ fn with_retained_rows(file: File, seed: u64) -> Run {
 fn no_combination_of_changes_loses_a_row() {
     check_seeds(0..300, check);
 }
+
+/// These change `acks` in a failover or a pause, or pause a group whose former primary is ahead.
+#[test]
+fn rare_combinations_lose_no_row() {
+    [19_124, 20_000, 23_200, 23_831].into_iter().for_each(check);
+}

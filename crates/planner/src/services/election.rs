@@ -60,6 +60,7 @@ pub(super) const ELECT: &[Stage] = &[
     Stage::Once(watch_hosts),
     Stage::Once(members::expire_trust),
     Stage::Once(planned_restart::restore_trust),
+    Stage::Once(members::note_divergence),
     Stage::Once(end_unless_electing),
     Stage::Once(confirm_promotion),
     Stage::Once(members::admit_successors),

@@ -65,6 +65,7 @@ pub(super) fn end_if_interrupted(context: &Context<'_>, draft: &Draft<'_>) -> Ve
         == (context.directive.version, context.directive.restarts)
         && context.is_running()
         && !context.holds.defers_starts
+        && !context.directive.defers_acks
         && election::is_record_current(context, draft);
     if !is_wanted {
         let mut decisions = resume_failover(draft);

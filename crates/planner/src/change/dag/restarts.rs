@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use service_machine::{ServiceRecords, Spec};
+use service_machine::{InstanceIntent, ServiceRecords, Spec};
 
 use super::sizes::SizeSteps;
 use super::{Dag, PlanStep, StepAction, StepState};
@@ -120,7 +120,7 @@ impl Dag {
     ) {
         let waves = component.waves;
         let sizes = shard.group.and_then(|group| component.sizes.get(&group.id));
-        let first = steps.len();
+        let mut online_replicas: Vec<u32> = Vec::new();
         let wave = index as u32 + 1;
         let is_demoting = shard.is_demoting();
         let all_wait = (is_gated || shard.keeps_order || shard.waits_as_a_whole()) && !shard.is_exempt;
@@ -150,7 +150,7 @@ impl Dag {
                 after.extend(sizes.into_iter().flatten());
             }
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
-                after.extend(&steps[first..]);
+                after.extend(&online_replicas);
                 if !reloads && (is_demoting || switches_over) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
@@ -172,7 +172,9 @@ impl Dag {
                 member.instance,
                 StepState::new(member.has_started(), is_done),
             );
-            steps.push(self.push(PlanStep { wave, ..step }, &after));
+            let id = self.push(PlanStep { wave, ..step }, &after);
+            steps.push(id);
+            online_replicas.extend((member.instance.intent() == InstanceIntent::Same).then_some(id));
         }
     }
 }

@@ -7,7 +7,7 @@
 //! "Has copied everything so far" is established by a barrier: the group's round is incremented, the primary
 //! reports its position in that round, and the replica reaches that position.
 
-use service_machine::group::{Member, MemberEvent, RolePhase, Stage};
+use service_machine::group::{Member, MemberEvent, RolePhase, Stage, Tail};
 use service_machine::safety::has_asynchronous_successor;
 use service_machine::workload::{Election, PRIMARY, Roles, hook};
 use service_machine::{Cause, Instance, InstanceIntent, InstanceState, instance_name};
@@ -112,6 +112,25 @@ pub(in crate::services) fn distrust_replicas(context: &Context<'_>, draft: &Draf
             .after(MemberEvent::EndRestart),
     };
     set_members(draft, replication.members.iter().map(distrusted).collect())
+}
+
+/// Before a group stops, notes the replicas that are ahead of the primary with an earlier one's tail. They would otherwise veto
+/// its resumption.
+pub(super) fn note_divergence(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Decision> {
+    let replication = &draft.group.replication;
+    if context.is_running() {
+        return Vec::new();
+    }
+    let Some(primary) = confirmed(context, draft, replication.primary, RoleAction::Promote) else {
+        return Vec::new();
+    };
+    let noted = |member: &Member| match probed(context, draft, member.instance) {
+        Some(role) if member.tail() != Tail::None && !role.linked && role.position > primary.position => {
+            member.after(MemberEvent::EndTerm { has_not_begun: true })
+        }
+        _ => *member,
+    };
+    set_members(draft, replication.members.iter().map(noted).collect())
 }
 
 /// Makes the instance that was bootstrapped the first primary.
