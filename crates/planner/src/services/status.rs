@@ -68,8 +68,8 @@ fn phase(context: &Context<'_>, draft: &Draft<'_>, goal: Goal) -> (Phase, Phase)
         ),
     };
     // A group's volumes outlive it, but a service ends only once its hosts have erased them.
-    let has_volumes =
-        !context.is_shard() && !(context.input.records.volumes.is_empty() && draft.plan.volumes.is_empty());
+    let is_erased = context.input.records.volumes.is_empty() && draft.plan.volumes.is_empty();
+    let has_volumes = !context.is_shard() && !is_erased;
     match goal {
         Goal::Delete if draft.instances.is_empty() && !has_volumes => (Phase::Terminated, Phase::Terminating),
         Goal::Delete => (Phase::Terminating, Phase::Terminating),

@@ -105,11 +105,13 @@ pub(in crate::services) fn distrust_replicas(context: &Context<'_>, draft: &Draf
     if !is_stopped || has_failed || !has_asynchronous_successor(context.spec, &draft.group) {
         return Vec::new();
     }
-    let distrusted = |member: &Member| match member.instance == replication.primary {
-        true => *member,
-        false => member
+    let distrusted = |member: &Member| {
+        if member.instance == replication.primary {
+            return *member;
+        }
+        member
             .after(MemberEvent::LoseTrust)
-            .after(MemberEvent::EndRestart),
+            .after(MemberEvent::EndRestart)
     };
     set_members(draft, replication.members.iter().map(distrusted).collect())
 }
@@ -190,9 +192,10 @@ fn newcomers<'a>(context: &'a Context<'_>, draft: &'a Draft<'_>) -> impl Iterato
     joined.filter_map(|instance| {
         let member = Member::new(instance.id);
         // An empty log is a prefix of any other.
-        Some(match probed(context, draft, instance.id)?.empty {
-            true => member.after(MemberEvent::JoinEmpty(instance.incarnation)),
-            false => member,
+        Some(if probed(context, draft, instance.id)?.empty {
+            member.after(MemberEvent::JoinEmpty(instance.incarnation))
+        } else {
+            member
         })
     })
 }
@@ -201,9 +204,11 @@ fn newcomers<'a>(context: &'a Context<'_>, draft: &'a Draft<'_>) -> impl Iterato
 pub(super) fn update_members(context: &Context<'_>, draft: &Draft<'_>, roles: &Roles) -> Vec<Decision> {
     let replication = &draft.group.replication;
     let next_round = replication.round + 1;
-    let update = |member: Member| match member.instance == replication.primary {
-        true => member,
-        false => pass_barrier(context, draft, update_member(context, draft, member, next_round)),
+    let update = |member: Member| {
+        if member.instance == replication.primary {
+            return member;
+        }
+        pass_barrier(context, draft, update_member(context, draft, member, next_round))
     };
     let members = replication
         .members

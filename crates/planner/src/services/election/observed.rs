@@ -36,9 +36,10 @@ pub(super) fn observe_election(context: &Context<'_>, draft: &Draft<'_>) -> Vec<
     let event = match draft.instances.values().filter_map(claim).max() {
         Some((epoch, is_incumbent, _, id)) => {
             decisions.push(Decision::Group(GroupField::Epoch(epoch)));
-            match is_incumbent {
-                false => Some(RoleEvent::Believe(id)),
-                true => (!has_primary).then_some(RoleEvent::Enter(RolePhase::Serving)),
+            if is_incumbent {
+                (!has_primary).then_some(RoleEvent::Enter(RolePhase::Serving))
+            } else {
+                Some(RoleEvent::Believe(id))
             }
         }
         None => {
