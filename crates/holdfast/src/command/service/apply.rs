@@ -493,7 +493,7 @@ mod tests {
             spec: Some(spec(command)),
             before,
             replaces,
-            warnings: Vec::new(),
+            ..Default::default()
         };
         assert_eq!(
             Plan::new(&service, response).table(&Output::new(Format::Table)),
