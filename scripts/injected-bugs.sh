@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Enables each injected bug in turn, in a dedicated build, and measures how quickly the simulator finds it: first with
-# full clusters, then with Raft alone. A failover bug must be found by the planner's model tests instead, which run
-# far more failovers per second, and a bug that no simulated client provokes by a unit test. Prints a table, and exits
+# full clusters, then with Raft alone. A bug in a failover or a change must be found by the planner's model tests instead, which
+# run far more of those per second, and a bug that no simulated client provokes by a unit test. Prints a table, and exits
 # with status 1 if a bug is not found.
 # Usage: scripts/injected-bugs.sh [NAME ...]      (default: all)
 #   SEEDS=0..500 JOBS=2   the seeds, and how many run in parallel
