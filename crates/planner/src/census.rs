@@ -30,6 +30,8 @@ sum_struct! {
         pub(crate) available: usize,
         /// Wanted and ready.
         pub(crate) ready: usize,
+        /// Wanted, and stopped or with all members offline.
+        pub(crate) idle: usize,
         /// Wanted and degraded.
         pub(crate) degraded: usize,
         pub(crate) stopped: usize,
@@ -296,6 +298,7 @@ impl Basis {
             active: is_active.into(),
             available: (is_active && group.started).into(),
             ready: (is_wanted && status.health() == Health::Ready).into(),
+            idle: (is_wanted && status.health() == Health::Idle).into(),
             degraded: (is_wanted && status.health() == Health::Degraded).into(),
             stopped: (status.phase() == Phase::Stopped).into(),
             updated: (self.is_current(group.version, group.restarts) && status.rollout.is_none()).into(),

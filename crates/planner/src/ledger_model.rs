@@ -99,15 +99,14 @@ impl Run {
         let last_row = |world: &World, id| world.programs.ledger.shards[&id].acknowledged().last().copied();
         let before: Vec<_> = shards.clone().map(|id| last_row(&self.world, id)).collect();
         let has_written = |world: &mut World| {
-            shards
-                .clone()
-                .zip(&before)
-                .all(|(id, row)| last_row(world, id) > *row)
+            shards.clone().zip(&before).all(|(id, row)| {
+                let phase = world.records.groups[&id].replication.phase();
+                phase == RolePhase::Serving && last_row(world, id) > *row
+            })
         };
         self.world.until(has_written);
         for id in shards {
             let replication = &self.world.records.groups[&id].replication;
-            assert_eq!(replication.phase(), RolePhase::Serving, "in {id}");
             assert!(
                 self.world.programs.ledger.shards[&id].is_complete(replication.primary),
                 "in {id}"

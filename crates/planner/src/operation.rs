@@ -9,7 +9,7 @@
 /// Something that a group does to reach its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Hands off its data, and stops for good.
+    /// Hands off its data, and stops permanently.
     Retire,
     /// Stops all instances.
     Pause,

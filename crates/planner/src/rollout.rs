@@ -15,9 +15,7 @@ mod rollback;
 
 use service_machine::drill::DRILL_OPERATION;
 use service_machine::group::BACKUP_OPERATION;
-use service_machine::{
-    Desired, Health, Instance, Operation, OperationState, Rollout, ServiceRecords, Status,
-};
+use service_machine::{Desired, Instance, Operation, OperationState, Rollout, ServiceRecords, Status};
 
 use crate::change::Gates;
 use crate::driver::Snapshot;
@@ -198,7 +196,7 @@ fn end_if_complete(
     let all = snapshot.all;
     let service = &all.service;
     let is_plain = snapshot.spec.components.is_empty();
-    let are_groups_done = is_plain || (status.health() == Health::Ready && are_groups_done(snapshot));
+    let are_groups_done = is_plain || are_groups_done(snapshot);
     let expected = are_groups_done.then(|| expected_ready(snapshot, status));
     let Some(rollout) = &mut status.rollout else {
         return;
@@ -234,7 +232,9 @@ fn end_if_complete(
 
 fn are_groups_done(snapshot: Snapshot<'_>) -> bool {
     let total = snapshot.census.total();
-    total.groups.updated == total.groups.all
+    snapshot.desired() == Desired::Running
+        && total.groups.ready + total.groups.idle == snapshot.spec.shard_count()
+        && total.groups.updated == total.groups.all
         && snapshot.census.has_all_shards(snapshot.spec)
         && total.instances.leaving == 0
 }

@@ -306,6 +306,17 @@ impl Replication {
             .filter(|member| member.instance != self.primary)
     }
 
+    /// Whether the replicas may lack writes that the primary acknowledged before `acks` was raised from 0.
+    pub fn has_backlog(&self) -> bool {
+        self.member(self.primary)
+            .is_some_and(|primary| primary.round != 0)
+    }
+
+    /// Whether the primary may have the only copy of an acknowledged write.
+    pub fn is_asynchronous(&self, acks: u32) -> bool {
+        acks == 0 || self.has_backlog()
+    }
+
     /// The number of replicas to fence before a promotion. With N replicas and W acknowledgements per write, any
     /// N - W + 1 of them include a copy of each write, and leave too few to acknowledge another.
     pub fn quorum(&self, acks: u32) -> usize {

@@ -114,6 +114,8 @@ injected_bugs! {
     LaggardPromoted = "laggard-promoted",
     /// An asynchronous primary is stopped for a restart while a departing replica could succeed it.
     PrimaryStoppedEarly = "primary-stopped-early",
+    /// A raised `acks` is taken to cover the writes from before, which a lagging replica lacks.
+    BacklogForgotten = "backlog-forgotten",
     /// The removal of a shard is final before its instances have stopped, so an abort brings it back empty.
     ShardRemovedEarly = "shard-removed-early",
     /// A volume can be attached to an instance that a primary then overwrites.

@@ -118,8 +118,10 @@ fn has_started(step: &PlanStep, before: &ServiceRecords, after: &ServiceRecords)
         (StepAction::Switchover, _) => group.is_some_and(|group| {
             let old = &before.groups[&group.id].replication;
             let new = &group.replication;
-            // Before its rollout, a group restarts only for an option, which is no step of a plan.
-            group.status.rollout.is_some() && new.term > old.term && new.reason.contains("is restarted")
+            // A restart for an option that was reloaded before the group's rollout is no step of the plan.
+            let has_option = before.instance(old.primary).is_some_and(Instance::is_reloading);
+            let is_for_option = has_option && group.status.rollout.is_none();
+            !is_for_option && new.term > old.term && new.reason.contains("is restarted")
         }),
         (StepAction::Move, Some((_, new))) => new.intent() == InstanceIntent::Gone,
         (StepAction::AddShard, _) => runs(hook::SHARD_ADD),

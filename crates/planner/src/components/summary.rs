@@ -19,15 +19,17 @@ pub(super) fn health(snapshot: Snapshot<'_>) -> Status {
         .map(|component| component.shards * component.spec.scaling.min)
         .sum();
     let groups = &snapshot.census.total().groups;
-    status.set_health(if snapshot.desired() != Desired::Running {
-        Health::Idle
-    } else if groups.ready == spec.shard_count() {
-        Health::Ready
-    } else if groups.ready + groups.degraded > 0 {
-        Health::Degraded
-    } else {
-        Health::NoneReady
-    });
+    status.set_health(
+        if snapshot.desired() != Desired::Running || groups.idle == spec.shard_count() {
+            Health::Idle
+        } else if groups.ready == spec.shard_count() {
+            Health::Ready
+        } else if groups.ready + groups.degraded > 0 {
+            Health::Degraded
+        } else {
+            Health::NoneReady
+        },
+    );
     status
 }
 

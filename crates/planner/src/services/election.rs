@@ -17,10 +17,11 @@
 //! - The silence of its agent deposes no primary that a replica can still reach.
 //!
 //! `failover` makes unplanned changes, `resumption` those without a quorum, and `switchover` planned ones. `members`
-//! maintains who counts as a replica, `planned_restart` keeps one counting across a restart, and `observed` handles groups
-//! that elect their own primary. Their decisions are the events of `event`. `outage` explains why a primary takes no
-//! writes. See docs/design/failover.md.
+//! maintains who counts as a replica, `planned_restart` keeps one counting across a restart, `backlog` covers the time after
+//! `acks` has risen from 0, and `observed` handles groups that elect their own primary. Their decisions are the events of
+//! `event`. `outage` explains why a primary takes no writes. See docs/design/failover.md.
 
+mod backlog;
 mod event;
 mod failover;
 mod members;
@@ -58,6 +59,7 @@ pub(super) fn seed(context: &Context<'_>, draft: &Draft<'_>) -> Option<u64> {
 pub(super) const ELECT: &[Stage] = &[
     Stage::Once(members::recover_from_restore),
     Stage::Once(watch_hosts),
+    Stage::Once(backlog::note_raised_acks),
     Stage::Once(members::expire_trust),
     Stage::Once(planned_restart::restore_trust),
     Stage::Once(members::note_divergence),

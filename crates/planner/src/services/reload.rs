@@ -3,7 +3,7 @@
 //! Their processes stay, but a wrong setting or hook can do as much harm as a wrong program. So they go one at a time and
 //! within the exposure, and an instance counts as updated only once its agent has applied the version.
 
-use service_machine::{Instance, InstanceState};
+use service_machine::{Instance, InstanceState, Spec};
 
 use super::decision::{Decision, Field};
 use super::{Context, Draft, ObservedInstance, election, restarts};
@@ -43,6 +43,14 @@ pub(super) fn observe_reload(context: &Context<'_>, draft: &Draft<'_>, instance:
     } else {
         Vec::new()
     }
+}
+
+/// `acks` is a setting, which all members get at once. It counts as a reload, because it holds only once the database has it.
+pub(super) fn await_acks(context: &Context<'_>, instance: &Instance) -> Option<Decision> {
+    let acks = |part: &Spec| part.roles.as_ref().map(|roles| roles.acks);
+    let is_changed = context.part(instance.version).and_then(acks) != acks(context.spec);
+    let since = Field::ReloadingSince(context.input.now_ms.max(1));
+    (is_changed && instance.state().should_run()).then_some(Decision::Set(instance.id, since))
 }
 
 /// Whether a reload brings only other secrets. A new member may be unready just because the primary lacks its password.

@@ -164,6 +164,7 @@ fn adopt_equivalent_version(context: &Context<'_>, _draft: &Draft<'_>, instance:
     let is_same = |own| !context.spec.changes_instance(own, instance.ordinal);
     if instance.version != directive.version && context.part(instance.version).is_some_and(is_same) {
         decisions.push(Decision::Set(instance.id, Field::Version(directive.version)));
+        decisions.extend(reload::await_acks(context, instance));
     }
     if context.holds.waives_restart && instance.restarts != directive.restarts {
         decisions.push(Decision::Set(instance.id, Field::Restarts(directive.restarts)));

@@ -23,6 +23,7 @@ pub(super) fn update_status(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Dec
         .count();
     let health = match goal {
         Goal::Run(0) | Goal::Pause | Goal::Delete => Health::Idle,
+        Goal::Run(target) if context.is_shard() && draft.expected_ready(target) == 0 => Health::Idle,
         Goal::Run(target) if ready >= draft.expected_ready(target) => Health::Ready,
         Goal::Run(_) if ready > 0 => Health::Degraded,
         Goal::Run(_) => Health::NoneReady,
@@ -32,7 +33,8 @@ pub(super) fn update_status(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Dec
     let next = [target, intermediate]
         .into_iter()
         .find(|next| current.can_transition_to(*next));
-    let has_started = context.is_running() && (draft.group.started || health == Health::Ready);
+    let has_started =
+        context.is_running() && (draft.group.started || matches!(health, Health::Ready | Health::Idle));
     let mut decisions = label_dead_primary(draft, dead_primary);
     decisions.extend([
         Decision::Status(StatusField::Health(health)),

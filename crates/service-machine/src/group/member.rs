@@ -12,6 +12,9 @@
 
 use super::{PlannedRestart, Tail};
 
+/// The [`Member::round`] of a primary whose backlog may still grow. No report reaches it.
+const OPEN_BACKLOG: u64 = u64::MAX;
+
 /// An instance that takes part in replication.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Member {
@@ -33,7 +36,8 @@ pub struct Member {
     /// The [`super::Replication::round`] from which `target` is taken; 0 if none has been requested.
     #[prost(uint64, tag = "6")]
     pub round: u64,
-    /// A position of the primary that the member has to reach, or that the others have to reach if it is leaving.
+    /// A position of the primary that the member has to reach, or that the others have to reach if it is leaving or
+    /// is the primary.
     #[prost(uint64, optional, tag = "7")]
     pub target: Option<u64>,
     /// Whether it is being fenced and removed from the membership.
@@ -125,6 +129,10 @@ pub enum MemberEvent {
     },
     /// The primary has converted its data, which no other member has.
     Outdate,
+    /// It is the primary, and may have acknowledged writes that no replica has.
+    BeginBacklog,
+    /// Enough replicas have those writes, or it is no longer the primary.
+    EndBacklog,
 }
 
 impl Member {
@@ -151,6 +159,11 @@ impl Member {
         }
     }
 
+    /// Whether it is a primary with a backlog, and has not been asked where that ends.
+    pub fn has_open_backlog(&self) -> bool {
+        self.round == OPEN_BACKLOG
+    }
+
     /// Whether `event` can happen in its state.
     pub fn accepts(&self, event: MemberEvent) -> bool {
         let state = self.state();
@@ -158,7 +171,7 @@ impl Member {
             MemberEvent::JoinEmpty(_) | MemberEvent::JoinUnseen => *self == Member::new(self.instance),
             MemberEvent::Follow(_) | MemberEvent::Leave => state != MemberState::Leaving,
             MemberEvent::Stay => state == MemberState::Leaving,
-            MemberEvent::AwaitBarrier(_) => self.round == 0,
+            MemberEvent::AwaitBarrier(_) => self.round == 0 || self.has_open_backlog(),
             MemberEvent::LearnBarrier(_) => self.round != 0 && self.target.is_none(),
             MemberEvent::PassBarrier { .. } => self.target.is_some() && self.follows != 0,
             MemberEvent::FenceForRestart(_) => state == MemberState::InSync,
@@ -170,7 +183,9 @@ impl Member {
             | MemberEvent::EndTerm { .. }
             | MemberEvent::Promote(_)
             | MemberEvent::Yield { .. }
-            | MemberEvent::Outdate => true,
+            | MemberEvent::Outdate
+            | MemberEvent::BeginBacklog
+            | MemberEvent::EndBacklog => true,
         }
     }
 
@@ -241,6 +256,11 @@ impl Member {
                 tail,
                 keeps_trust,
             } => self.yield_to(is_new_primary, tail, keeps_trust),
+            MemberEvent::BeginBacklog => {
+                self.round = OPEN_BACKLOG;
+                self.target = None;
+            }
+            MemberEvent::EndBacklog => self.forget_barrier(),
             MemberEvent::Outdate => {
                 self = Member {
                     leaving: self.leaving,

@@ -40,7 +40,7 @@ pub fn has_asynchronous_successor(part: &Spec, group: &Group) -> bool {
         return false;
     }
     let may_be_promoted = |member: &Member| member.in_sync || member.restart.is_some();
-    elected_roles(part).is_some_and(|roles| roles.acks == 0)
+    elected_roles(part).is_some_and(|roles| group.replication.is_asynchronous(roles.acks))
         && group.replication.replicas().any(may_be_promoted)
 }
 

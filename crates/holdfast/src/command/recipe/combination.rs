@@ -106,7 +106,12 @@ impl<'a, 'b> Sequence<'a, 'b> {
     /// Takes the actions, and checks that the service then serves every acknowledged write.
     pub async fn take(mut self) -> Verdict {
         // A sequence has only a few kinds of action, so that those meet more often.
-        let kinds: Vec<Action> = ACTIONS.into_iter().filter(|_| self.once_in(3)).collect();
+        let mut kinds = Vec::new();
+        for action in ACTIONS {
+            if self.once_in(3) {
+                kinds.push(action);
+            }
+        }
         self.act(Action::Edit).await?;
         for _ in 0..=self.random.between(0, MAX_ACTIONS) {
             let longest = self.pick(&PAUSES_MS).unwrap_or_default();

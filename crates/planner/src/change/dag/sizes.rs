@@ -98,6 +98,7 @@ impl Dag {
                     .map_or(0, |part| part.shards)
             };
             let (old, new, mut previous) = (shards(from), shards(Some(spec)), Vec::new());
+            let mut is_previous_absent = false;
             for shard in (old..new).chain((new..old).rev()) {
                 let group = all.groups.get(&GroupId {
                     component: name.to_owned(),
@@ -129,7 +130,10 @@ impl Dag {
                 // A shard whose hook is running keeps its turn, also if its addition or removal was taken back.
                 let mut tasks = group.into_iter().flat_map(|group| &group.task);
                 let has_turn = tasks.any(|task| [hook::SHARD_ADD, hook::SHARD_REMOVE].contains(&&*task.hook));
-                let id = self.push(step, if has_turn { &[] } else { &previous });
+                // A shard that is added again after its removal has to wait for the end of that, and holds up no other.
+                let has_overtaken = stage == Some(Stage::Adding) && is_previous_absent;
+                let id = self.push(step, if has_turn || has_overtaken { &[] } else { &previous });
+                is_previous_absent = stage.is_none_or(|stage| stage == Stage::Removed);
                 previous = Vec::from_iter(has_hook.then_some(id));
             }
         }

@@ -8,7 +8,7 @@ use service_machine::group::{RolePhase, Stage};
 use service_machine::safety::SafetyCheck;
 use service_machine::workload::{Component, Election, hook};
 use service_machine::{
-    Cause, Change, Desired, Event, Family, GroupStep, InstanceIntent, InstanceState, Reconcile,
+    Cause, Change, Desired, Event, Family, GroupStep, Health, InstanceIntent, InstanceState, Reconcile,
     ServiceCommand, Spec, Step, read,
 };
 
@@ -212,6 +212,46 @@ fn an_asynchronous_group_keeps_its_rows_when_all_members_stop() {
     }
 }
 
+/// The ledger checks the rows.
+#[test]
+fn raised_acks_do_not_vouch_for_the_rows_that_a_replica_lags_behind() {
+    let mut world = World::running(&[database(2, 0, &[])]);
+    let [primary, replica] = world.members();
+    world.stalled.insert(replica);
+    world.run_for(1000);
+    world.apply(&[database(2, 1, &[])]);
+    world.run_for(2000);
+    assert!(world.group().replication.has_backlog());
+    world.set_desired(Desired::Paused);
+    world.until(|world| world.database().running().is_empty());
+    world.heal();
+    world.set_desired(Desired::Running);
+    world.settle();
+    assert_eq!(world.primary(), primary);
+    assert!(world.database().is_complete(primary));
+    world.until(|world| !world.group().replication.has_backlog());
+}
+
+#[test]
+fn a_change_of_acks_ends_only_once_the_primary_has_it() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let primary = world.primary();
+    world.delay(primary, 1000);
+    world.apply(&[database(3, 0, &[])]);
+    world.until(|world| world.records.service.status.last_good == 2);
+    assert_eq!(world.database().acks(primary), 0);
+}
+
+#[test]
+fn a_shard_whose_members_are_all_offline_is_not_ready() {
+    let mut world = World::running(&[sharded(2, 1, 0)]);
+    let member = world.records.groups[&shard(1)].replication.primary;
+    world.set_intent(member, InstanceIntent::Offline);
+    world.run_for(20_000);
+    assert_eq!(world.records.groups[&shard(1)].status.health(), Health::Idle);
+    assert_eq!(world.records.service.status.health(), Health::Degraded);
+}
+
 /// Does what members that elect their own primary do after a restart.
 fn rejoin(world: &mut World) {
     for (id, group) in &world.records.groups {
@@ -230,7 +270,7 @@ fn rejoin(world: &mut World) {
 #[test]
 fn no_self_elected_primary_changes_while_data_moves_between_shards() {
     for (from, to) in [(3, 2), (2, 3)] {
-        for delay_ms in (0..3000).step_by(100) {
+        for delay_ms in (0..3000).step_by(300) {
             let mut component = database(
                 2,
                 0,

@@ -169,8 +169,14 @@ impl Next<'_> {
         let is_trusted = replication.member(to).is_some_and(|member| member.trusted != 0);
         let has_whole_log = replication.phase() == RolePhase::Demoting || !is_new_primary;
         let acks = self.context.spec.roles.as_ref().map_or(0, |roles| roles.acks);
-        let has_quorum = acks > 0 && is_failover && replication.may_promote(to, acks, &positions);
+        let has_quorum = !replication.is_asynchronous(acks)
+            && is_failover
+            && replication.may_promote(to, acks, &positions);
+        let has_backlog = replication.has_backlog();
         for member in &mut replication.members {
+            if member.instance == replication.primary {
+                *member = member.after(MemberEvent::EndBacklog);
+            }
             let position = positions.get(&member.instance);
             let is_behind = position.is_some() && position <= positions.get(&to);
             let tail = match has_quorum {
@@ -187,6 +193,9 @@ impl Next<'_> {
                     keeps_trust: is_trusted && (has_whole_log || is_behind),
                 }
             });
+            if member.instance == to && has_backlog {
+                *member = member.after(MemberEvent::BeginBacklog);
+            }
         }
         let reason = format!("{}{remark}", replication.reason);
         self.record_change(to, positions, &reason);

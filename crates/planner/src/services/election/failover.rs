@@ -196,12 +196,13 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &Draft<'_>, roles: &
     let awaits_replica = replication.replicas().any(is_outstanding);
     // Without acknowledgements there is no quorum, so the best that can be done is to hear from everyone.
     let awaits_any = replication.members.iter().any(is_outstanding);
-    if roles.acks == 0 && awaits_any && !draft.has_elapsed(replication.since_ms, roles.failover_after_ms) {
+    let is_asynchronous = replication.is_asynchronous(roles.acks);
+    if is_asynchronous && awaits_any && !draft.has_elapsed(replication.since_ms, roles.failover_after_ms) {
         return Vec::new();
     }
     let successor = preferred_successor(context, draft, roles, &positions);
     let primary_is_ahead =
-        |successor: &u64| roles.acks == 0 && positions.get(&replication.primary) > positions.get(successor);
+        |successor: &u64| is_asynchronous && positions.get(&replication.primary) > positions.get(successor);
     if let Some(successor) = successor.filter(|successor| !primary_is_ahead(successor))
         && !context.is_in_maintenance()
     {

@@ -15,8 +15,8 @@ use types::injected_bug::{self, InjectedBug};
 
 use super::event::Positions;
 use super::{
-    Fence, RoleEvent, confirmed, is_record_current, live, members_after, planned_restart, probed, seed,
-    set_members,
+    Fence, RoleEvent, backlog, confirmed, is_record_current, live, members_after, planned_restart, probed,
+    seed, set_members,
 };
 use crate::reason::Reason;
 use crate::services::decision::{Decision, GroupField};
@@ -74,6 +74,10 @@ fn with_current_trust(context: &Context<'_>, draft: &Draft<'_>, mut member: Memb
         .any(|known| ![0, incarnation].contains(known));
     if has_restarted || has_regressed {
         member = member.after(MemberEvent::LoseTrust);
+        let replication = &draft.group.replication;
+        if member.instance == replication.primary && replication.has_backlog() {
+            member = member.after(MemberEvent::BeginBacklog);
+        }
     }
     // It still shows what it may have acknowledged, but it cannot be promoted. In a failover, it may yet finish applying.
     let is_serving = draft.group.replication.phase() == RolePhase::Serving;
@@ -206,9 +210,10 @@ pub(super) fn update_members(context: &Context<'_>, draft: &Draft<'_>, roles: &R
     let next_round = replication.round + 1;
     let update = |member: Member| {
         if member.instance == replication.primary {
-            return member;
+            return learn_barrier(context, draft, member);
         }
-        pass_barrier(context, draft, update_member(context, draft, member, next_round))
+        let member = update_member(context, draft, member, next_round);
+        pass_barrier(context, draft, learn_barrier(context, draft, member))
     };
     let members = replication
         .members
@@ -223,6 +228,12 @@ pub(super) fn update_members(context: &Context<'_>, draft: &Draft<'_>, roles: &R
     let is_copied =
         |target: u64| positions.iter().filter(|own| **own >= target).count() >= roles.acks as usize;
     members.retain(|member| !(member.leaving && member.target.is_some_and(is_copied)) || context.holds_still);
+    for primary in members
+        .iter_mut()
+        .filter(|member| member.instance == replication.primary)
+    {
+        *primary = backlog::advance(context, draft, roles, *primary, is_copied);
+    }
     let is_stuck =
         |member: &&Member| member.may_acknowledge && !(member.leaving && member.round != 0) && roles.acks > 0;
     let mut stuck = members
@@ -300,8 +311,8 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, n
     member
 }
 
-/// Takes the position of a replica's barrier from the primary's report, and notes when the replica has reached it.
-fn pass_barrier(context: &Context<'_>, draft: &Draft<'_>, mut member: Member) -> Member {
+/// Takes the position of a member's barrier from the primary's report.
+fn learn_barrier(context: &Context<'_>, draft: &Draft<'_>, mut member: Member) -> Member {
     let primary = confirmed(
         context,
         draft,
@@ -314,6 +325,11 @@ fn pass_barrier(context: &Context<'_>, draft: &Draft<'_>, mut member: Member) ->
     {
         member = member.after(MemberEvent::LearnBarrier(role.position));
     }
+    member
+}
+
+/// Notes when a replica has reached its barrier.
+fn pass_barrier(context: &Context<'_>, draft: &Draft<'_>, member: Member) -> Member {
     let role = confirmed(context, draft, member.instance, RoleAction::Follow);
     match role.zip(member.target) {
         Some((role, target)) if role.linked && member.follows != 0 && role.position >= target => {
