@@ -97,7 +97,8 @@ impl HostEnvironment {
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
 /// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it, with `CUDA_DEVICE_ORDER` |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
-/// | `HOLDFAST_ACKS`, `HOLDFAST_SPOOL` | in a group with roles, and in one with an archive |
+/// | `HOLDFAST_ACKS`, `HOLDFAST_FAILOVER_AFTER_MS` | in a group with roles |
+/// | `HOLDFAST_SPOOL` | in a group with an archive |
 /// | `HOLDFAST_DATA_VERSION`, `HOLDFAST_TARGET_DATA_VERSION` | the group's data version and its component's, if known |
 /// | `HOLDFAST_ENDPOINTS` | with a port `entities`: the agent's controllers |
 /// | `HOLDFAST_BIN`, `HOLDFAST_CACERT` | with that port and the `exec` driver: the agent's binary and CA file |
@@ -138,6 +139,7 @@ pub fn environment(
         set("HOLDFAST_TOPOLOGY", text(paths.group().join(TOPOLOGY)));
         if let Some(roles) = &group.roles {
             set("HOLDFAST_ACKS", roles.acks.to_string());
+            set("HOLDFAST_FAILOVER_AFTER_MS", roles.failover_after_ms.to_string());
         }
         if group.data_version != 0 {
             set("HOLDFAST_DATA_VERSION", group.data_version.to_string());

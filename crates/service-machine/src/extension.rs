@@ -50,6 +50,9 @@ impl ExtensionCommand for ServiceCommand {
         Properties {
             min_cluster_version: match &self.change {
                 _ if self.check.is_some() => crate::safety::CHECKS_EVERY_CHANGE,
+                Some(Change::Apply(apply)) if apply.spec.components.iter().any(|one| one.fixed_shards) => {
+                    crate::safety::CHECKS_EVERY_CHANGE
+                }
                 Some(Change::Apply(apply)) if any_part(&apply.spec, has_tls) => crate::ISSUES_CERTIFICATES,
                 Some(Change::Apply(apply)) if any_part(&apply.spec, streams) => STREAMS_BACKUPS,
                 Some(Change::StartBackup(start)) if start.is_scheduled => STREAMS_BACKUPS,

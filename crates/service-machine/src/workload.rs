@@ -100,6 +100,9 @@ pub struct Component {
     /// downtime, canary or backup policy.
     #[prost(message, required, tag = "5")]
     pub spec: Spec,
+    /// Whether clients find a key's shard from the number of shards. Changing that number then needs `force`.
+    #[prost(bool, tag = "6")]
+    pub fixed_shards: bool,
 }
 
 /// A command that prepares a host. It runs once per host for each distinct `Launch`, before the first

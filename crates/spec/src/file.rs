@@ -30,9 +30,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The fields that only a component has.
-pub const COMPONENT_FIELDS: [&str; 10] = [
+pub const COMPONENT_FIELDS: [&str; 11] = [
     "data_version",
     "shards",
+    "fixed_shards",
     "after",
     "discover",
     "roles",
@@ -57,6 +58,7 @@ pub struct File {
     pub origin: Option<Origin>,
     #[serde(deserialize_with = "non_zero")]
     pub shards: Option<u32>,
+    pub fixed_shards: Option<bool>,
     pub after: Option<Vec<String>>,
     pub discover: Option<Vec<String>>,
     pub driver: Option<String>,

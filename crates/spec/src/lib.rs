@@ -206,6 +206,7 @@ fn definition(mut file: File) -> Result<Definition, FieldError> {
     }
     let only_in_components = [
         ("shards", file.shards.is_some()),
+        ("fixed_shards", file.fixed_shards.is_some()),
         ("after", file.after.is_some()),
         ("discover", file.discover.is_some()),
     ];

@@ -163,6 +163,7 @@ impl<'a> ContextBuilder<'a> {
                 ordinal: order.ordinal,
                 addresses: addresses(&record.ports, &host.address),
                 tls: !launch.tls.is_empty(),
+                ..Peer::default()
             };
             let default_port = launch.ports.first().map_or("", |port| &port.name);
             Topology::new(assignment, own, default_port, &groups)

@@ -40,6 +40,8 @@ pub struct Peer {
     pub ordinal: u32,
     /// Without brackets, if it is an IPv6 address.
     pub host: String,
+    /// Tells hosts apart that share an address. It is 0 until the controllers list the instance.
+    pub host_id: u64,
     /// The first port, or 0 if there is none.
     pub port: u16,
     pub ports: BTreeMap<String, u16>,
@@ -57,7 +59,7 @@ impl Topology {
     /// Builds the topology of `own`, which controllers list in `views` only once it has been started.
     pub fn new(
         assignment: &GroupAssignment,
-        own: PeerView,
+        mut own: PeerView,
         default_port: &str,
         views: &[GroupView],
     ) -> Topology {
@@ -73,6 +75,8 @@ impl Topology {
                 .cloned()
                 .unwrap_or_default()
         };
+        let listed = own_view.peers.iter().find(|peer| peer.instance == own.instance);
+        own.host_id = listed.map_or(0, |peer| peer.host_id);
         let instance = Peer::new(&own_view, &own);
         own_view.peers.retain(|peer| peer.instance != own.instance);
         own_view.peers.push(own);
@@ -161,6 +165,7 @@ impl Peer {
             name: format!("{}-{}-{}", group.component, group.shard, view.ordinal),
             ordinal: view.ordinal,
             tls: view.tls,
+            host_id: view.host_id,
             ..Peer::default()
         };
         for (name, address) in &view.addresses {
@@ -199,6 +204,7 @@ pub mod tests {
             instance,
             ordinal: instance as u32 - 1,
             tls: false,
+            host_id: instance,
             addresses: [address("sql", 5000), address("admin-ui", 6000)].into(),
         }
     }

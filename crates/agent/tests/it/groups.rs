@@ -66,6 +66,7 @@ impl Member {
     pub fn send(&mut self, host: &TestHost) {
         let peer = |instance| Peer {
             tls: false,
+            host_id: instance,
             instance,
             ordinal: instance as u32,
             addresses: [("http".to_owned(), format!("127.0.0.1:{instance}"))].into(),

@@ -366,6 +366,7 @@ fn view(records: &ServiceRecords, group: &Group) -> v1::GroupView {
             instance: instance.id,
             ordinal: instance.ordinal,
             addresses: instance.addresses.clone(),
+            host_id: instance.host,
             tls: records
                 .part(instance.version, &instance.component)
                 .is_some_and(|part| !part.launch.tls.is_empty()),

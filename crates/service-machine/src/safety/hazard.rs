@@ -29,6 +29,19 @@ pub enum Hazard {
         /// The number after it.
         to: u32,
     },
+    /// Clients would look for keys in shards that do not have them.
+    #[error(
+        "{component} has `fixed_shards`: going from {from} to {to} shards moves no keys, so clients would no longer find \
+         many of them; copy the data into a new service instead"
+    )]
+    KeysStranded {
+        /// Its name.
+        component: String,
+        /// The number of shards before the change.
+        from: u32,
+        /// The number after it.
+        to: u32,
+    },
     /// The target has no place for a group's data.
     #[error("{action} would abandon the data of {instance}")]
     Abandoned {
@@ -78,7 +91,10 @@ impl Hazard {
     }
 
     fn retains_data(&self) -> bool {
-        !matches!(self, Hazard::AcksRaised { .. } | Hazard::VolumeOverwritten(..))
+        !matches!(
+            self,
+            Hazard::AcksRaised { .. } | Hazard::KeysStranded { .. } | Hazard::VolumeOverwritten(..)
+        )
     }
 }
 

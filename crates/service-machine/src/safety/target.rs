@@ -17,6 +17,7 @@ pub(super) fn hazards(before: &State<'_>, new: &Target<'_>) -> Vec<Hazard> {
         return Vec::new();
     }
     let mut found = raised_acks(old.spec, new.spec);
+    found.extend(stranded_keys(before, new.spec));
     for group in &before.groups {
         found.extend(abandoned(old, new, group).or_else(|| missing_hook(old, new, group)));
     }
@@ -41,6 +42,26 @@ fn raised_acks(old: &Spec, new: &Spec) -> Vec<Hazard> {
         })
     });
     raised.collect()
+}
+
+/// The components with data whose fixed number of shards would change. The new spec may be the first to declare that.
+fn stranded_keys(before: &State<'_>, new: &Spec) -> Vec<Hazard> {
+    let has_data = |name: &str| {
+        let mut groups = before.groups.iter().filter(|group| group.id.component == name);
+        groups.any(|group| group.holders().any(Instance::has_pinned_data))
+    };
+    let stranded = new.components.iter().filter_map(|component| {
+        let old = before.target.spec.component(&component.name)?;
+        let is_fixed = old.fixed_shards || component.fixed_shards;
+        (is_fixed && old.shards != component.shards && has_data(&component.name)).then(|| {
+            Hazard::KeysStranded {
+                component: component.name.clone(),
+                from: old.shards,
+                to: component.shards,
+            }
+        })
+    });
+    stranded.collect()
 }
 
 fn abandoned(old: &Target<'_>, new: &Target<'_>, group: &GroupState<'_>) -> Option<Hazard> {

@@ -72,6 +72,7 @@ impl File {
         Ok(v1::Component {
             name,
             shards: self.shards.unwrap_or_default(),
+            fixed_shards: self.fixed_shards.unwrap_or_default(),
             after: self.after.take().unwrap_or_default(),
             discover: self.discover.take().unwrap_or_default(),
             spec: Some(self.into_spec()?),
@@ -81,6 +82,7 @@ impl File {
     pub(super) fn from_component(component: v1::Component) -> (String, File) {
         let file = File {
             shards: some(component.shards),
+            fixed_shards: some(component.fixed_shards),
             after: some(component.after),
             discover: some(component.discover),
             ..File::from_spec(&component.spec.unwrap_or_default())

@@ -95,6 +95,22 @@ fn the_token_for_one_shard_does_not_abandon_another() {
 }
 
 #[test]
+fn a_fixed_number_of_shards_changes_only_by_force() {
+    let fixed = |shards| Component {
+        fixed_shards: true,
+        ..sharded(shards, 1, 0)
+    };
+    let mut world = World::running(&[sharded(2, 1, 0)]);
+    let refusal = world.propose(file(fixed(3))).unwrap_or_default();
+    assert!(
+        refusal.text.contains("from 2 to 3 shards moves no keys"),
+        "{refusal:?}"
+    );
+    assert_eq!(world.force(file(fixed(3))), None);
+    world.settle();
+}
+
+#[test]
 fn a_command_from_an_earlier_log_keeps_its_refusal() {
     let mut world = World::running(&[sharded(2, 1, 0)]);
     world.format = Some(machine::command::BATCH_FORMAT);
