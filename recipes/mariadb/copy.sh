@@ -111,7 +111,7 @@ copy_member() {
     rm copy.received
     install_files
     create_accounts
-    alter_events ENABLED 'disable on slave'
+    suspend_events
     # shellcheck disable=SC2154 # `install_files` sets it.
     sql "reset master; set global gtid_slave_pos = '$position'"
     finish_data

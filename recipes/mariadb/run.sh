@@ -3,6 +3,8 @@
 #
 # The volume holds the database in `db`, and beside it:
 #   member        exists once the data is the group's
+#   started       exists once the running server has accepted a connection
+#   leading       exists while the member is the primary
 #   incomplete    exists while the data is being replaced, with the position that the member had received
 #   password      the administrator's password, as the primary accepts it; a new one reaches the replicas first
 #   hook_password the password of the account with which hooks reach a server that has no free connection
@@ -26,9 +28,13 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/backup.sh"
 # shellcheck source=recipes/mariadb/copy.sh
 . "$HOLDFAST_FILES/copy.sh"
+# shellcheck source=recipes/mariadb/events.sh
+. "$HOLDFAST_FILES/events.sh"
 # shellcheck source=recipes/postgres/stream.sh
 . "$HOLDFAST_FILES/stream.sh"
 
+# The server gets the password without its final line break.
+MYSQL_PWD=$(printf %s "$MYSQL_PWD")
 SECRET_PASSWORD=$MYSQL_PWD
 BASE=${MARIADB_BASE:-/usr}
 PATH=$BASE/bin:$BASE/sbin:$PATH
@@ -42,7 +48,8 @@ HOOK_USER='holdfast hooks'
 IS_CLIENT="host <> 'localhost' and user <> '$HOOK_USER'"
 # No global default may fail, block or mislead the recipe's statements, or log the passwords in them.
 SESSION="set sql_mode = '', max_statement_time = 0, lock_wait_timeout = 86400, autocommit = 1, sql_safe_updates = 0,
-    sql_select_limit = 18446744073709551615, sql_big_selects = 1, sql_log_off = 1, slow_query_log = 0;
+    sql_select_limit = 18446744073709551615, sql_big_selects = 1, sql_log_off = 1, slow_query_log = 0,
+    enforce_storage_engine = null, time_zone = '+00:00';
     set session transaction read write"
 [ -n "$PARAMETER_TLS_CERTIFICATE" ] || TLS_CERTIFICATE=${HOLDFAST_TLS_IDENTITY:-} TLS_KEY=${HOLDFAST_TLS_IDENTITY:-}
 # Set if the primary has a certificate from the cluster. Any other gets TLS if it offers that, so members can change one by one.
@@ -97,6 +104,8 @@ write_settings() {
     {
         printf '%s\n' '[mariadbd]' sync_binlog=1 sync_relay_log=1 binlog_format=ROW binlog_expire_logs_seconds=604800 \
             slave_net_timeout=4 skip_name_resolve=1 character_set_server=utf8mb4 "tmpdir=\"$PWD/tmp\""
+        # From 11.4, a server without a replica of its own would never delete a binary log.
+        echo loose-slave_connections_needed_for_purge=0
         printf '%s\n' "$PARAMETER_SETTINGS" | sed '/^$/d; s/["\\]/\\&/g; s/ /="/; s/$/"/'
         # Any change of this file asks for a restart, which a new certificate needs.
         [ -z "$PARAMETER_TLS_CERTIFICATE" ] || echo "# with a certificate of its own"
@@ -127,17 +136,24 @@ requires_tls() {
 
 # A restore replaces the server's files, so the server cannot be the instance's main process.
 start() {
-    trap 'kill "$server" 2>/dev/null; wait "$server" && archive_logs all; exit' TERM INT
+    trap 'stop_server; wait "$server" && archive_logs all; exit' TERM INT
+    rm -f leading
+    keep_recording_events &
     keep_archiving &
     keep_sending_copies &
     while :; do
         if [ -d db.ready ]; then rm -rf db && mv db.ready db; fi
+        rm -f started
         sh "$HOLDFAST_FILES/run.sh" run_server &
         server=$!
+        { await_server && touch started; } &
         wait "$server" || exit
         [ -d db.ready ] || exit 0
     done
 }
+
+# A server that gets SIGTERM while it starts can hang. It has acknowledged nothing yet, so killing it is safe.
+stop_server() { if [ -e started ]; then kill "$server"; else kill -s KILL "$server"; fi 2>/dev/null || true; }
 
 # Every start is read-only and replicates nothing.
 run_server() {
@@ -161,6 +177,8 @@ run_server() {
     # The prefix satisfies the plugins that check passwords.
     [ -s hook_password ] || (umask 077 && echo "Aa1-$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')" >hook_password)
     ! grep -q '^extra[-_]port=' started.cnf || PORT_REPLICATION=
+    # Copies and backups are consistent only for InnoDB's tables, and a replica that restarts empties those in memory.
+    grep -qi '^enforce[-_]storage[-_]engine=' started.cnf && engine= || engine=InnoDB
     # An interrupted copy has the accounts of its source, whose server may run as another user.
     printf '%s\n' "set sql_log_bin = 0;" "$(local_account)" >local_account.sql
     [ -e incomplete ] && init_file=$PWD/local_account.sql || init_file=
@@ -170,7 +188,7 @@ run_server() {
         --server-id="$SERVER_ID" --gtid-domain-id="$LOCAL_DOMAIN" --read-only --skip-slave-start --log-bin=bin \
         --relay-log=relay --log-slave-updates --gtid-strict-mode --rpl-semi-sync-slave-enabled \
         --rpl-semi-sync-master-wait-point=AFTER_SYNC --rpl-semi-sync-master-timeout=4000000000 ${init_file:+"--init-file=$init_file"} \
-        ${HOLDFAST_DRILL:+--event-scheduler=OFF} \
+        ${HOLDFAST_DRILL:+--event-scheduler=OFF} ${engine:+"--enforce-storage-engine=$engine"} \
         ${TLS_CERTIFICATE:+"--require-secure-transport=$(requires_tls)" "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
 }
 
@@ -291,7 +309,10 @@ disconnect() {
 }
 
 # An open statement would keep the server from becoming read-only.
-disconnect_clients() { disconnect "$IS_CLIENT" || true; }
+prepare_switchover() {
+    record_events
+    disconnect "$IS_CLIENT" || true
+}
 
 # Prints the query that tells whether a replica's own work waits for a lock.
 blocked_query() {
@@ -338,6 +359,7 @@ applied_position() {
 }
 
 fence() {
+    rm -f leading
     await_server
     # Commits that wait for a replica keep it from becoming read-only, and releasing them would acknowledge them.
     was_read_only=$(sql "select $IS_READ_ONLY")
@@ -381,16 +403,8 @@ promote() {
     await_replicas
     record_term
     sql 'set global read_only = 0'
-    alter_events SLAVESIDE_DISABLED enable
-}
-
-# Only the primary runs events. Changes those with a status, and keeps their definers.
-alter_events() {
-    client -N -B -r -e "select concat('set sql_log_bin = 0; alter definer = ',
-        quote(left(definer, char_length(definer) - locate('@', reverse(definer)))), '@', quote(substring_index(definer, '@', -1)),
-        ' event \`', replace(event_schema, '\`', '\`\`'), '\`.\`', replace(event_name, '\`', '\`\`'), '\` $2;')
-        from information_schema.events where status = '$1'" >events.sql
-    [ ! -s events.sql ] || client --binary-mode <events.sql
+    touch leading
+    resume_events
 }
 
 # Succeeds if the primary can continue this member's log, and fails with status 3 if it never will.
@@ -408,6 +422,8 @@ attach() {
         sleep 0.02
     done
     record_term
+    # Before version 4 of this recipe, a primary did not list its events.
+    recording_statements | on_primary >/dev/null || true
 }
 
 # Runs the statements on standard input.
@@ -467,7 +483,7 @@ follow() {
     fence discard
     if [ -e member ] && [ ! -e incomplete ]; then
         create_accounts
-        alter_events ENABLED 'disable on slave'
+        suspend_events
         set_start_position
         ! attach || return 0
         sql 'stop slave; reset slave all'
@@ -483,7 +499,7 @@ follow() {
     dump_all remotely --gtid --master-data >copy.sql
     replace_data copy.sql
     rm copy.sql
-    alter_events ENABLED 'disable on slave'
+    suspend_events
     attach
 }
 

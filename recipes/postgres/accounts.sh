@@ -2,37 +2,54 @@
 # Roles, databases and passwords.
 #
 # A new password of the superuser reaches the standbys before the primary, which sets it. So the members log in with the one in
-# `pgpass`, and replace that once the primary accepts the secret's.
+# `password`, and replace that once the primary accepts the secret's.
 
 # Each takes one of the server's connections for each pooler.
 MAX_LOOKUP_DATABASES=10
 
 use_password_file() {
     export SECRET_PASSWORD="$PGPASSWORD" PGPASSFILE="$HOLDFAST_DATA/pgpass"
-    # That file cannot hold a line break. Such a password changes only with a restart.
-    case $PGPASSWORD in *"
-"*) ;; *) unset PGPASSWORD ;; esac
     [ -s pgpass ] || keep_password
+    # Before version 4 of this recipe there was only `pgpass`.
+    [ -e password ] || [ "$(password_line)" != "$(cat pgpass)" ] || keep_password
+    export_password
 }
+
+has_line_break() { { read -r _ <password; } 2>/dev/null; }
+
+# `pgpass` cannot hold a line break, so such a password is in the environment, the server's too.
+export_password() {
+    unset PGPASSWORD
+    has_line_break || return 0
+    PGPASSWORD=$(cat password && echo .)
+    export PGPASSWORD="${PGPASSWORD%.}"
+}
+
+is_password_current() { [ "$(cat password 2>/dev/null && echo .)" = "$SECRET_PASSWORD." ]; }
 
 password_line() { printf '*:*:*:postgres:%s\n' "$(printf %s "$SECRET_PASSWORD" | sed 's/[:\\]/\\&/g')"; }
 
 keep_password() {
-    (umask 077 && password_line >"pgpass.$$")
+    (umask 077 && password_line >"pgpass.$$" && printf %s "$SECRET_PASSWORD" >"password.$$")
     mv "pgpass.$$" pgpass
+    mv "password.$$" password
+    export_password
 }
 
 # Switches to the secret's password if this server accepts it.
 adopt_password() {
-    [ "$(password_line)" != "$(cat pgpass)" ] || return 0
-    ! (export PGPASSWORD="$SECRET_PASSWORD" && query "$1" select) >/dev/null 2>&1 || keep_password
+    ! is_password_current && (export PGPASSWORD="$SECRET_PASSWORD" && query "$1" select) >/dev/null 2>&1 || return 0
+    has_line_break && was_exported=true || was_exported=false
+    keep_password
+    # The standby has to replicate with another environment.
+    if $was_exported || has_line_break; then stop_server && await_start; fi
 }
 
 # Creates the declared roles and databases, and sets their passwords. It drops nothing, and leaves a role's NOLOGIN in place.
 create_accounts() {
-    declared=$({ echo "$PARAMETER_USERS $PARAMETER_DATABASES"; password_line; env | grep ^USER_PASSWORD_ || true; } | sort | cksum)
+    declared=$({ echo "$PARAMETER_USERS $PARAMETER_DATABASES"; printf '%s.\n' "$SECRET_PASSWORD"; env | grep ^USER_PASSWORD_ || true; } | sort | cksum)
     [ "$(cat accounts 2>/dev/null)" != "$declared" ] || [ -e pgdata/holdfast_new ] || return 0
-    [ "$(password_line)" = "$(cat pgpass)" ] || connect_poolers
+    is_password_current || connect_poolers
     account_statements | psql -XAtq -v ON_ERROR_STOP=1 -d "$LOCAL $SESSION" >/dev/null || return
     keep_password
     rm -f pgdata/holdfast_new

@@ -130,6 +130,8 @@ configure() {
     read -r acks <"$HOLDFAST_FILES/acks"
     [ "$acks" = 0 ] && synchronous='' || synchronous="ANY $acks (i$HOLDFAST_INSTANCE$standbys)"
     [ -e leading ] && slot=$(source_slot) || slot=$SLOT
+    # A source may be another group, whose commits must not count this member as its standby of the same name.
+    [ -e leading ] && application=" application_name=$slot" || application=
     # The server's start and a hook can both be here, and the one that has read an older upstream must not win.
     until
         upstream=$(cat upstream)
@@ -142,7 +144,7 @@ port = $PORT
 unix_socket_directories = '$HOLDFAST_DATA'
 unix_socket_permissions = 0700
 cluster_name = 'i$HOLDFAST_INSTANCE'
-primary_conninfo = '$(echo "${upstream:+$upstream$BINDING user=postgres dbname=postgres}" | sed "s/'/''/g")'
+primary_conninfo = '$(echo "${upstream:+$upstream$BINDING$application user=postgres dbname=postgres}" | sed "s/'/''/g")'
 primary_slot_name = '$slot'
 synchronous_standby_names = '$synchronous'
 $([ -n "$upstream" ] || printf '%s\n' "max_standby_streaming_delay = 0" "max_standby_archive_delay = 0")
@@ -202,7 +204,7 @@ check_against_data() {
             ('max_prepared_transactions', (select count(*) from pg_prepared_xacts), 'the transactions that are prepared')
         ) as needs (name, needed, reason) where ('$1'::json ->> name)::int < needed
         union all select 'wal_level must be logical, for the slot ' || slot_name from pg_replication_slots
-        where slot_type = 'logical' and '$1'::json ->> 'wal_level' <> 'logical'")
+        where slot_type = 'logical' and slot_name !~ '$OWN_SLOTS' and '$1'::json ->> 'wal_level' <> 'logical'")
     [ -z "$faults" ] || fail "$faults"
 }
 

@@ -3,6 +3,8 @@
 #
 # It pauses whenever the controllers change the primary, so that its clients wait instead of failing. In its directory:
 #   primary  the last known address of the primary
+#   moved    exists from a change of that address until no connection to the old one is left
+#   deposed  exists once a pause has expired while that primary takes no writes
 #   verified exists if that primary has a certificate from the cluster
 #   paused   exists during such a change, with the time at which the pause expires; empty once it has
 #   locked   the declared roles that may not log in, as the primary last listed them, each with a password that nobody knows
@@ -15,6 +17,8 @@ cd "$HOLDFAST_DATA"
 
 MAX_PAUSE_SECONDS=30
 LOCK_CHECK_SECONDS=5
+# How long the connections to the old primary have to end by themselves, in tenths of a second.
+STALE_PATIENCE=20
 SYSTEM_PATH=$SYSTEM_PATH:/usr/sbin
 use_version ""
 umask 077
@@ -22,6 +26,8 @@ umask 077
 
 # The owner of the process needs no password on its socket.
 admin() { timeout 3 psql -XAtq -h "$HOLDFAST_DATA" -p "$PORT" -U pgbouncer -d pgbouncer -c "$1" >/dev/null; }
+
+on_primary() { timeout 3 psql -XAtqw -d "$(cat primary)$([ ! -e verified ] || echo "$VERIFY") $SESSION" -c "$1" 2>/dev/null; }
 
 resume() { reply=$(admin resume 2>&1) || case $reply in *"not paused"*) ;; *) echo "$reply" >&2 && false ;; esac; }
 
@@ -44,9 +50,9 @@ list_locked_roles() {
     [ -n "$PARAMETER_USERS" ] && [ -s primary ] || return 0
     [ -s unknown_password ] || od -An -N24 -tx1 /dev/urandom | tr -d ' \n' >unknown_password
     declared=$(printf '%s\n' "$PARAMETER_USERS" | cut -d ' ' -f 1 | tr '\n' ' ')
-    names=$(timeout 3 psql -XAtqw -d "$(cat primary)$([ ! -e verified ] || echo "$VERIFY") $SESSION" -c "select rolname from pg_roles
+    names=$(on_primary "select rolname from pg_roles
         where (not rolcanlogin or rolvaliduntil <= now()) and rolname = any (string_to_array('$declared', ' '))
-        order by 1" 2>/dev/null) || return 0
+        order by 1") || return 0
     unknown=$(cat unknown_password)
     for name in $names; do printf '"%s" "%s"\n' "$name" "$unknown"; done >locked.new
     mv locked.new locked
@@ -71,16 +77,18 @@ watch_roles() {
 write_config() {
     read -r state host port tls <"$HOLDFAST_FILES/database" || state=changing host=
     if [ -n "$host" ]; then
+        [ ! -s primary ] || [ "$(cat primary)" = "host=$host port=$port" ] || touch moved
         echo "host=$host port=$port" >primary
         if [ -n "$tls" ]; then touch verified; else rm -f verified; fi
     fi
+    [ "$state" != serving ] || rm -f deposed
     server_tls="server_tls_sslmode = prefer"
     [ ! -e verified ] || [ -z "$VERIFY" ] || server_tls="server_tls_sslmode = verify-ca
 server_tls_ca_file = $HOLDFAST_TLS_CA"
     write_users "$1"
     cat >"$1/pgbouncer.ini" <<END
 [databases]
-* = $(cat primary 2>/dev/null || echo host=/nonexistent)
+* = $([ ! -e deposed ] && cat primary 2>/dev/null || echo host=/nonexistent)
 [pgbouncer]
 listen_addr = $2
 listen_port = $PORT
@@ -101,6 +109,7 @@ log_stats = 0
 server_check_query = select 1
 server_connect_timeout = 3
 server_login_retry = 1
+$(pgbouncer -V | awk -F '[ .]' 'NR == 1 && $2 * 100 + $3 >= 121 { print "max_prepared_statements = 200" }')
 $server_tls
 $([ -z "${TLS_CERTIFICATE:-}" ] || printf '%s\n' "client_tls_sslmode = require" "client_tls_cert_file = $TLS_CERTIFICATE" \
         "client_tls_key_file = $TLS_KEY")
@@ -123,8 +132,41 @@ expire_pauses() {
     while sleep 1 && kill -0 $$ 2>/dev/null; do
         if { read -r deadline <paused; } 2>/dev/null && [ "$(date +%s)" -ge "$deadline" ]; then
             echo "resuming, although there is no new primary after $MAX_PAUSE_SECONDS s"
-            ! resume || : >paused
+            sh "$HOLDFAST_FILES/pooler.sh" end_pause || true
         fi
+    done
+}
+
+# A fenced primary accepts connections, and its clients would take its refusal to write for a permanent error.
+end_pause() {
+    if [ "$(on_primary 'select pg_is_in_recovery()')" != f ]; then
+        touch deposed
+        write_config "$HOLDFAST_DATA" "$HOLDFAST_ADDRESS"
+        admin reload
+    fi
+    resume
+    : >paused
+}
+
+# Prints the quoted names of the databases that still have a connection from before the last reload.
+stale_databases() {
+    timeout 3 psql -XAq -F "$(printf '\t')" -h "$HOLDFAST_DATA" -p "$PORT" -U pgbouncer -d pgbouncer -c 'show servers' | awk -F '\t' '
+        NR == 1 { for (i = 1; i <= NF; i++) column[$i] = i }
+        $column["close_needed"] == 1 { name = $column["database"]; gsub(/"/, "\"\"", name); print "\"" name "\"" }' | sort -u
+}
+
+# PgBouncer keeps a connection until its transaction ends, so those to a host that has gone silent would fill the pools. It can only
+# drop them together with all clients of their database.
+drop_stale_connections() {
+    for _ in $(seq $STALE_PATIENCE); do
+        stale=$(stale_databases)
+        [ -n "$stale" ] || return 0
+        sleep 0.1
+    done
+    printf '%s\n' "$stale" | while IFS= read -r database; do
+        echo "disconnecting the clients of $database, whose connections to the old primary hang"
+        admin "kill $database"
+        admin "resume $database"
     done
 }
 
@@ -134,6 +176,8 @@ reconfigure() {
         admin reload
         [ ! -e paused ] || resume
         rm -f paused
+        [ ! -e moved ] || drop_stale_connections
+        rm -f moved
     elif [ ! -e paused ]; then
         echo $(($(date +%s) + MAX_PAUSE_SECONDS)) >paused
         # It stays paused if a transaction outlasts the wait. The primary's hook reads the setting, and a reload resets it.

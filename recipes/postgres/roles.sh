@@ -118,7 +118,7 @@ has_role() { (probe) 2>/dev/null | grep -q "role=$1"; }
 
 # A primary cannot become a standby without a restart. Its shutdown sends the standbys all of its WAL.
 fence() {
-    rm -f lowering promoting leading upgrading
+    rm -f lowering loading_slots promoting leading upgrading
     [ -d config ] || return 0
     set_upstream ""
     [ ! -e incomplete ] || fail "its data is incomplete until it follows a primary"
@@ -160,6 +160,11 @@ unblock_replay() {
                 and (wait_event like 'RecoveryConflict%' or wait_event_type in ('Lock', 'BufferPin')))" >/dev/null 2>&1 || true
 }
 
+prepare_switchover() {
+    check_candidate_has_wal
+    await_poolers
+}
+
 # Gives each pooler a moment to finish its transactions. It has paused once it says so in this setting (pooler.sh).
 await_poolers() {
     deadline=$(($(date +%s) + 4))
@@ -182,6 +187,7 @@ promote() {
         return
     fi
     touch promoting
+    load_logical_slots
     end_recovery
     # Two promotions in a row can choose the same timeline number. This comment tells them apart.
     if tail -n 1 "$(history_file)" | grep -q '^[0-9]'; then

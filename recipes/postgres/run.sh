@@ -16,7 +16,8 @@
 #   leading     exists while the member is the primary of a group that follows a source
 #   incomplete  exists while pgdata is being rewound or replaced
 #   left        members that may no longer acknowledge commits
-#   pgpass      the superuser's password, as the primary accepts it (accounts.sh)
+#   password    the superuser's password, as the primary accepts it; `pgpass` has it for libpq (accounts.sh)
+#   logical_slots  a copy of the primary's logical slots; `loading_slots` asks for a start with them (logical.sh)
 #   upgrading   exists while the server is stopped for an upgrade (upgrade.sh)
 #   aside       data that was replaced, but may have commits that no other member has
 set -eu
@@ -32,6 +33,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/accounts.sh"
 # shellcheck source=recipes/postgres/roles.sh
 . "$HOLDFAST_FILES/roles.sh"
+# shellcheck source=recipes/postgres/logical.sh
+. "$HOLDFAST_FILES/logical.sh"
 # shellcheck source=recipes/postgres/copy.sh
 . "$HOLDFAST_FILES/copy.sh"
 # shellcheck source=recipes/postgres/backup.sh

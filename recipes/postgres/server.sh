@@ -2,6 +2,8 @@
 # The server's process, connections to it, and its periodic upkeep.
 
 SLOT=holdfast_$HOLDFAST_INSTANCE
+# The names of the members' slots, and of those of logical.sh.
+OWN_SLOTS='^holdfast_([0-9]+|retain|horizon_[01])$'
 LOCAL="host='$HOLDFAST_DATA' port=$PORT"
 # The options for a connection to an instance that has a certificate from the cluster.
 VERIFY=${HOLDFAST_TLS_CA:+" sslmode=verify-ca sslrootcert='$HOLDFAST_TLS_CA'"}
@@ -109,7 +111,9 @@ supervise() {
     trap '' HUP # inherited, so that a reload does not kill a server that is just starting
     command -v postgres >/dev/null || fail "PostgreSQL is not installed, or not in \`bin\`"
     # The agent has ended all earlier processes, and others may have their IDs by now.
-    rm -f server.pid pgdata/postmaster.pid .s.PGSQL.* lowering promoting leading upgrading
+    rm -f server.pid pgdata/postmaster.pid .s.PGSQL.* lowering loading_slots promoting leading upgrading
+    # A kubelet gives the Pod's `fsGroup` access to the whole volume, and libpq ignores such a password file.
+    chmod go= pgpass password 2>/dev/null || true
     certificate_sum >certificate_checked
     touch left
     : >upstream
@@ -128,6 +132,9 @@ supervise() {
 run_server() {
     adopt_version pgdata || true
     forget_recorded_passwords
+    chmod go-w,o= pgdata
+    install_logical_slots
+    export_password
     touch pgdata/standby.signal
     carry_altered_settings
     [ ! -e leading ] || : >upstream
@@ -144,6 +151,7 @@ run_server() {
         standby_limits >limits.new
     fi
     mv limits.new limits
+    rm -f loading_slots
     # shellcheck disable=SC2046 # one word per option
     postgres -D pgdata -c config_file="$HOLDFAST_DATA/server.conf" -c hot_standby=$hot_standby $(limit_options <limits) &
     echo $! >server.pid
@@ -169,6 +177,7 @@ keep_up() {
             # A new shell reads the current files.
             sh "$HOLDFAST_FILES/run.sh" upkeep || true
         fi
+        [ $((seconds % 2)) = 1 ] || [ ! -s upstream ] || ! has_logical_wal || sh "$HOLDFAST_FILES/run.sh" copy_logical_slots || true
     done
 }
 
@@ -178,6 +187,7 @@ upkeep() {
     [ ! -e incomplete ] && [ ! -e promoting ] && [ "$(server_state)" = accepting ] || return 0
     if [ -e leading ] || [ ! -e pgdata/standby.signal ]; then
         keep_member_slots
+        [ -e leading ] || ! has_logical_wal || hold_catalog_horizon || true
         if [ -e leading ]; then adopt_password "$(cat upstream)"; else create_accounts && analyze_after_upgrade; fi
     elif [ -s upstream ]; then
         adopt_password "$(cat upstream)"
@@ -217,10 +227,11 @@ keep_member_slots() {
 mirror_slots() {
     slots=$(query "$(cat upstream)" "
         select coalesce(json_object_agg(slot_name, restart_lsn), '{}') from pg_replication_slots
-        where slot_type = 'physical' and not temporary and slot_name <> '$SLOT'" 2>/dev/null) || return 0
+        where slot_type = 'physical' and not temporary and slot_name not in ('$SLOT', '$RETAINING_SLOT')" 2>/dev/null) || return 0
+    [ -s logical_slots ] && retaining=$RETAINING_SLOT || retaining=
     theirs="(select key, value::pg_lsn from json_each_text('$slots') where pg_is_in_recovery()) as theirs"
     sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots
-        where pg_is_in_recovery() and slot_type = 'physical' and not active
+        where pg_is_in_recovery() and slot_type = 'physical' and not active and slot_name <> '$retaining'
             and (wal_status = 'lost' or not '$slots'::jsonb ? slot_name);
         select pg_create_physical_replication_slot(key, value is not null) from $theirs
         where key not in (select slot_name from pg_replication_slots);
@@ -228,7 +239,7 @@ mirror_slots() {
         from pg_replication_slots join $theirs on key = slot_name where restart_lsn is null and value is not null;
         select pg_replication_slot_advance(slot_name, value)
         from pg_replication_slots join $theirs on key = slot_name where not active and value > restart_lsn" >/dev/null
-    # Its subscribers have moved on to the new primary. PostgreSQL 17 and later keep the failover slots current.
+    # Its consumers have moved on to the new primary. PostgreSQL 17 and later keep the failover slots current.
     [ -e led ] || return 0
     sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots as slot
         where pg_is_in_recovery() and slot_type = 'logical' and not active

@@ -17,7 +17,7 @@ upgrade_check() {
     needed=$(du -skL pgdata/base pgdata/global pgdata/pg_tblspc | awk '{ sum += $1 } END { printf "%.0f", sum * 1.2 + 262144 }')
     free=$(df -Pk . | awk 'NR == 2 { print $4 }')
     [ "$free" -ge "$needed" ] || fail "the new data needs $((needed / 1024)) MiB, but $((free / 1024)) MiB are free"
-    slots=$(sql "select string_agg(slot_name, ', ') from pg_replication_slots where slot_name !~ '^holdfast_[0-9]+\$' and not temporary")
+    slots=$(sql "select string_agg(slot_name, ', ') from pg_replication_slots where slot_name !~ '$OWN_SLOTS' and not temporary")
     [ -z "$slots" ] || fail "the upgrade would lose the replication slots $slots; drop them first"
     subscriptions=$(sql "select string_agg(subname, ', ') from pg_subscription")
     [ -z "$subscriptions" ] || [ "$data_major" -ge 17 ] ||

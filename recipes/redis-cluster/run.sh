@@ -3,6 +3,10 @@
 set -eu
 # shellcheck source=recipes/redis/server.sh
 . "$HOLDFAST_FILES/server.sh"
+# shellcheck source=recipes/redis/aside.sh
+. "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis-cluster/majority.sh
+. "$HOLDFAST_FILES/majority.sh"
 
 address=$(resolve "$HOLDFAST_ADDRESS")
 me=$address:$PORT_REDIS
@@ -14,6 +18,7 @@ start() {
     [ -e member ] && user="user replica on $(quoted ">$REDISCLI_AUTH") +psync +replconf +ping" || user=
     (until [ -e member ]; do sleep 2; sh "$HOLDFAST_FILES/run.sh" rejoin 2>/dev/null || true; done &)
     (until sh "$HOLDFAST_FILES/run.sh" meet_moved_nodes >/dev/null 2>&1; do sleep 1; done &)
+    (watch_majority &)
     exec $SERVER - --masteruser replica --cluster-enabled yes --cluster-port "$PORT_BUS" --cluster-announce-ip "$address" \
         ${TLS_CA:+--tls-cluster yes} <<END
 cluster-allow-replica-migration no
@@ -72,6 +77,7 @@ probe() {
             print "position=" info["master_repl_offset"], "epoch=" info["cluster_my_epoch"]
         }'
     restart_word
+    track_data "$state" || true
 }
 
 bootstrap() {
@@ -134,6 +140,7 @@ switchover() {
     is_primary || return 0
     remote -e -h "$MEMBER_HOST" -p "$MEMBER_PORT_REDIS" cluster failover
     while is_primary; do sleep 0.05; done
+    release_data
 }
 
 # Succeeds if all slots are covered, none is being moved, and all nodes agree.
@@ -201,6 +208,8 @@ shard_add() {
 }
 
 shard_remove() {
+    # A shard whose addition was taken back may never have met the others.
+    [ "$(slots) $(redis dbsize)" != "0 0" ] || cluster_nodes | awk 'NF > 8 { found = 1 } END { exit !found }' || return 0
     repair
     [ "$(slots)" = 0 ] || move rebalance "$me" --cluster-weight "$(redis cluster myid)=0"
     repair

@@ -1,8 +1,16 @@
 #!/bin/sh
 # Usage: run.sh FUNCTION
+#
+# Beside Redis's files, the volume holds:
+#   copied  exists once the member has had the shard's data; until then its priority keeps Sentinel from electing it
+#   listed  the address at which most Sentinels know that they can elect it
 set -eu
+case $REDISCLI_AUTH in *"
+"*) echo "nutcracker cannot use a password with a line break; set the secret without one" >&2 && exit 1 ;; esac
 # shellcheck source=recipes/redis/server.sh
 . "$HOLDFAST_FILES/server.sh"
+# shellcheck source=recipes/redis/aside.sh
+. "$HOLDFAST_FILES/aside.sh"
 
 address=$(resolve "$HOLDFAST_ADDRESS")
 me="$address $PORT"
@@ -80,6 +88,7 @@ start() {
         server_config
         printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}" \
             "user $(sentinel_user "$shard") on $(quoted ">$REDISCLI_AUTH") ~* &* +@all"
+        [ -e copied ] || echo "replica-priority 0"
     } >server.conf.new
     mv server.conf.new server.conf
     if [ -n "$upstream" ]; then
@@ -88,7 +97,53 @@ start() {
         # The Sentinels may start later than this server.
         (until announce_address; do sleep 1; done >/dev/null 2>&1 &)
     fi
+    (watch_isolation &)
     exec $SERVER "$HOLDFAST_DATA/server.conf"
+}
+
+# The Sentinels can replace a primary without its knowledge, but only if most of them have lost it.
+watch_isolation() {
+    while sleep 1 && kill -0 $$ 2>/dev/null; do
+        if is_isolated; then refuse_writes; else accept_writes; fi || true
+    done
+}
+
+is_isolated() {
+    read -r members <"$HOLDFAST_FILES/members"
+    [ "$members" -gt 1 ] && [ -s "$HOLDFAST_FILES/sentinels" ] || return 1
+    redis info replication 2>/dev/null | awk '/^role:master/ { leads = 1 } /state=online,.*lag=[012][^0-9]/ { has_replica = 1 }
+        END { exit !leads || has_replica }' || return 1
+    naming=$(while read -r host port; do
+        timeout 1 "$CLI" -h "$host" -p "$port" sentinel get-master-addr-by-name "$shard" 2>/dev/null | paste -s -d ' ' &
+    done <"$HOLDFAST_FILES/sentinels" | grep -cxFf addresses) || true
+    [ $((2 * naming)) -le "$(wc -l <"$HOLDFAST_FILES/sentinels")" ]
+}
+
+# Prints a replica's priority as a Sentinel knows it, or 0: HOST PORT REPLICA. Prints nothing if that Sentinel does not watch the shard.
+known_priority() {
+    timeout 1 "$CLI" -h "$1" -p "$2" sentinel replicas "$shard" 2>/dev/null | awk -v wanted="$3" '
+        NR == 1 { watches = $1 != "ERR" }
+        previous == "ip" { ip = $0 }
+        previous == "port" { replica = ip " " $0 }
+        previous == "slave-priority" && replica == wanted { priority = $0 }
+        { previous = $0 }
+        END { if (watches) print priority + 0 }'
+}
+
+# Sentinel elects even a replica that is still copying its primary, which the primary then copies in turn. A copy survives a restart
+# once the append-only file has been rewritten.
+note_copy() {
+    [ ! -e copied ] || return 0
+    [ "$(info aof_rewrite_in_progress)$(info aof_rewrite_scheduled)" = 00 ] &&
+        redis config set replica-priority "$(setting replica-priority 100)" >/dev/null && touch copied
+}
+
+# Sentinel learns of a replica and its priority up to 10 s late each.
+can_be_elected() {
+    note_copy || return
+    [ "$(cat listed 2>/dev/null)" != "$me" ] || return 0
+    while read -r host port; do known_priority "$host" "$port" "$me" & done <"$HOLDFAST_FILES/sentinels" |
+        awk '$1 { knowing++ } END { exit NR && 2 * knowing <= NR }' && echo "$me" >listed
 }
 
 # A primary that is stuck in a script cannot be told that another has been elected.
@@ -113,8 +168,10 @@ FIELDS
     elif [ "$upstream" = "$me" ]; then
         echo "role=none position=$position"
     elif [ "$role" != master ]; then
+        ! $linked || can_be_elected || linked=false
         echo "role=replica position=$position linked=$linked"
     else
+        note_copy || true
         { read -r cached epoch _ <elected; } 2>/dev/null || cached=
         if [ "$cached" != "$id" ]; then
             epoch=$(elected | awk -v me="$me" '$2 " " $3 == me { print $1 }')
@@ -126,6 +183,7 @@ FIELDS
         echo "role=primary position=$position epoch=${epoch:-0}"
     fi
     restart_word
+    track_data "$state" || true
 }
 
 replicate() {
@@ -171,20 +229,17 @@ END
     if [ "$primary" = "$me" ]; then
         # Sentinel prefers the lowest priority, which it reads every 10 seconds.
         candidate config set replica-priority 1
-        until sentinel replicas "$shard" | awk -v wanted="$(resolve "$MEMBER_HOST") $MEMBER_PORT" '
-            previous == "ip" { ip = $0 }
-            previous == "port" { replica = ip " " $0 }
-            previous == "slave-priority" && replica == wanted && $0 == 1 { found = 1 }
-            { previous = $0 }
-            END { exit !found }'; do sleep 0.2; done
+        until [ "$(known_priority "$sentinel_host" "$sentinel_port" "$(resolve "$MEMBER_HOST") $MEMBER_PORT")" = 1 ]; do sleep 0.2; done
         trap 'candidate config set replica-priority 100; redis client unpause' EXIT
         redis client pause 10000 write
         position=$(info master_repl_offset)
         until [ "$(candidate role | sed -n 5p)" -ge "$position" ]; do sleep 0.02; done
         sentinel failover "$shard"
         while primary=$(elected_primary) && [ "${primary:-$me}" = "$me" ]; do sleep 0.05; done
+        has_handed_over=true
     fi
     replicate "${primary% *}" "${primary#* }"
+    [ -z "${has_handed_over:-}" ] || release_data
 }
 
 dump() { redis --rdb - >"$HOLDFAST_BACKUP_FILE"; }

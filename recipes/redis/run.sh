@@ -8,12 +8,16 @@
 # Beside Redis's files, the volume holds:
 #   restarted  exists from a start until the member has a role
 #   leading    exists while the member is the primary
+#   lone_until the time until which a new primary accepts writes without a replica
+#   switching  exists from the start of a switchover until the member has a role again
 #   markers    the last markers that it has begun to write as the primary
 #   password   the administrator's password, as this server accepts it
 #   previous   the one before, while the primary may still have that; a new one reaches the replicas first
 set -eu
 # shellcheck source=recipes/redis/server.sh
 . "$HOLDFAST_FILES/server.sh"
+# shellcheck source=recipes/redis/aside.sh
+. "$HOLDFAST_FILES/aside.sh"
 
 SECRET_PASSWORD=$REDISCLI_AUTH
 use_password() { [ ! -s password ] || REDISCLI_AUTH=$(cat password); }
@@ -41,10 +45,26 @@ choose_password() {
 FENCE_PORT=${PORT:-}
 [ -z "${TLS_CA:-}" ] || FENCE_PORT=0
 
+# A primary whose replicas have been silent for as long as a failover waits may have been replaced, so it refuses writes.
+require_replicas() {
+    read -r acks failover_ms <"$HOLDFAST_FILES/acks"
+    lag_seconds=$((failover_ms < 3000 ? 2 : failover_ms / 1000 - 1))
+    PARAMETER_SETTINGS=$(printf '%s\n' "$PARAMETER_SETTINGS" "min-replicas-to-write $acks" "min-replicas-max-lag $lag_seconds" |
+        awk 'NF && !seen[$1]++')
+}
+
+# The replicas follow a primary only after its promotion.
+end_lone_start() {
+    { read -r deadline <lone_until; } 2>/dev/null && [ "$(date +%s)" -ge "$deadline" ] || return 0
+    rm lone_until
+    redis config set min-replicas-to-write "$(setting min-replicas-to-write 0)" >/dev/null || echo 0 >lone_until
+}
+
 # Every start is fenced, so a primary that has lost its data cannot pass the loss on.
 start() {
     keep_password
     use_password
+    require_replicas
     config=$(server_config)
     # Redis 8 starts with the offset of its last rewrite, which says nothing about how much data it has.
     touch restarted
@@ -61,6 +81,7 @@ keep_marking() {
     marked_changes=
     while sleep 1 && kill -0 $$ 2>/dev/null; do
         use_password
+        end_lone_start
         if [ -e leading ]; then mark || true; else marked_changes=; fi
         [ -e leading ] || [ -e restarted ] || [ ! -e previous ] || [ "$(info master_link_status)" != up ] ||
             choose_password "$(info master_host)" "$(info master_port)" || true
@@ -105,24 +126,31 @@ probe() {
             if (is_fenced && marker && info["aof_enabled"]) print "epoch=" marker
         }'
     restart_word
+    track_data "$state" || true
 }
 
 # A hook can begin before `start` has created `restarted`. Once the server responds, it has.
 take_role() {
     unblock
     redis ping >/dev/null
-    rm -f restarted
+    rm -f restarted switching
 }
 
 fence() {
     rm -f leading
     unblock
     redis replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT"
+    # The successor in a switchover gets all writes.
+    [ ! -e switching ] || release_data
 }
+
+switchover() { touch switching; }
 
 promote() {
     take_role
     touch leading
+    redis config set min-replicas-to-write 0
+    echo $(($(date +%s) + $(setting min-replicas-max-lag 2))) >lone_until
     redis replicaof no one
 }
 
@@ -139,6 +167,7 @@ follow() {
 
 # The server accepts both passwords until the other scripts have the new one. Open connections stay.
 reconfigure() {
+    require_replicas
     apply_settings
     if [ "$REDISCLI_AUTH" != "$SECRET_PASSWORD" ]; then
         printf '%s\n' "acl setuser default $(quoted ">$SECRET_PASSWORD")" | run_all

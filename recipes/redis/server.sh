@@ -4,6 +4,8 @@
 cd "$HOLDFAST_DATA" || exit
 # shellcheck source=/dev/null
 [ ! -e "$HOLDFAST_FILES/parameters.sh" ] || . "$HOLDFAST_FILES/parameters.sh"
+# The server gets the password without its final line break.
+REDISCLI_AUTH=$(printf %s "$REDISCLI_AUTH")
 
 PATH=${REDIS_BIN:+$REDIS_BIN:}$PATH
 if [ -x "${REDIS_BIN:-/nonexistent}/valkey-server" ] || ! command -v redis-server >/dev/null; then
@@ -70,6 +72,21 @@ settings() {
     printf '%s\n' "$PARAMETER_SETTINGS" | sed 's/ $/ ""/'
 }
 
+# Prints the value of a setting, or the second argument if there is none.
+setting() { awk -v name="$1" -v value="$2" '$1 == name { value = $2 } END { print value }' settings; }
+
+# For a primary that another may have replaced. No group has this many replicas.
+refuse_writes() {
+    [ -e isolated ] || echo "refusing writes, because this primary is cut off"
+    touch isolated
+    redis config set min-replicas-to-write 1000 >/dev/null
+}
+
+accept_writes() {
+    [ -e isolated ] || return 0
+    redis config set min-replicas-to-write "$(setting min-replicas-to-write 0)" >/dev/null && rm isolated
+}
+
 # Prints the configuration for a start. It has passwords, so it goes through a pipe or a private file, never the arguments.
 server_config() {
     printf '%s\n' "$PARAMETER_SETTINGS" >settings
@@ -125,6 +142,7 @@ validate_tls() {
 # Starts an empty server with the settings.
 validate() {
     validate_tls
+    case $PARAMETER_KEEP_DISCARDED_DAYS in *[!0-9]*) fail "keep_discarded_days must be a whole number" ;; esac
     rm -rf check
     mkdir check
     trap 'rm -rf check' EXIT

@@ -11,9 +11,9 @@ macro_rules! recipe {
 
 pub const RECIPES: [BuiltIn; 5] = [
     recipe!("postgres": "recipe.toml", "run.sh", "server.sh", "config.sh", "roles.sh", "copy.sh", "backup.sh", "upgrade.sh",
-        "stream.sh", "relocate.sh", "accounts.sh", "pooler.sh", "client.sh"),
-    recipe!("mariadb": "recipe.toml", "run.sh", "backup.sh", "copy.sh", "stream.sh", "client.sh"),
-    recipe!("redis": "recipe.toml", "run.sh", "server.sh", "client.sh"),
-    recipe!("redis-sentinel": "recipe.toml", "run.sh", "server.sh", "sentinel.sh", "client.sh"),
-    recipe!("redis-cluster": "recipe.toml", "run.sh", "server.sh", "client.sh"),
+        "stream.sh", "relocate.sh", "accounts.sh", "logical.sh", "pooler.sh", "client.sh"),
+    recipe!("mariadb": "recipe.toml", "run.sh", "backup.sh", "copy.sh", "events.sh", "stream.sh", "client.sh"),
+    recipe!("redis": "recipe.toml", "run.sh", "server.sh", "aside.sh", "client.sh"),
+    recipe!("redis-sentinel": "recipe.toml", "run.sh", "server.sh", "aside.sh", "sentinel.sh", "client.sh"),
+    recipe!("redis-cluster": "recipe.toml", "run.sh", "server.sh", "aside.sh", "majority.sh", "client.sh"),
 ];

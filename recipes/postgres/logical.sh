@@ -1,0 +1,108 @@
+# shellcheck shell=sh
+# Keeps logical replication slots through a change of primary. PostgreSQL does not replicate them, and loads them only at a start.
+#
+#   primary   keeps the catalog rows that its slots needed a moment ago, with two slots of its own that it renews in turn
+#   standby   copies the files of the primary's slots into `logical_slots`, and retains their WAL with a slot of its own
+#   promotion restarts the server with those files
+#
+# A slot then continues as after a crash of the primary: it has every change that its consumer has not confirmed, and may repeat some.
+
+RETAINING_SLOT=holdfast_retain
+HORIZON_SLOT=holdfast_horizon
+USERS_SLOTS="pg_replication_slots where slot_type = 'logical' and not temporary and wal_status <> 'lost'
+    and confirmed_flush_lsn is not null and slot_name !~ '$OWN_SLOTS'"
+
+has_logical_wal() { grep -qsi '^wal_level.*logical' config/postgresql.conf altered.conf; }
+
+# A standby's copy is a few seconds old, and the primary's slot may have released catalog rows since.
+hold_catalog_horizon() {
+    rm -f logical_slots
+    renewed=${HORIZON_SLOT}_$(($(date +%s) / 10 % 2))
+    sql "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name in ('$renewed', '$RETAINING_SLOT')
+            or (slot_name ^@ '$HORIZON_SLOT' and not exists (select from $USERS_SLOTS));
+        select pg_copy_logical_replication_slot(slot_name, '$renewed', false, 'pgoutput')
+        from (select slot_name from $USERS_SLOTS order by age(catalog_xmin) desc limit 1) as oldest" >/dev/null
+}
+
+# Prints "FIRST LAST PATH BASE64" for each file that a server's slots need, with the positions between which they need its WAL.
+# Without the snapshot at its restart position, a slot would skip the transactions that were open there.
+list_slot_files() {
+    query "$1" "
+        select concat_ws(' ', restart_lsn - '0/0', confirmed_flush_lsn - '0/0', path,
+            translate(encode(pg_read_binary_file(path), 'base64'), E'\n', ''))
+        from (select * from $USERS_SLOTS) as slot, lateral (
+            values ('pg_replslot/' || slot_name || '/state'),
+                ('pg_logical/snapshots/' || translate(restart_lsn::text, '/', '-') || '.snap')
+            union all select 'pg_logical/mappings/' || pg_ls_dir('pg_logical/mappings')
+        ) as files (path)
+        where (pg_stat_file(path, true)).size is not null"
+}
+
+# Replaces the copy, unless this standby has yet to receive what the consumers have confirmed.
+copy_logical_slots() {
+    [ -s upstream ] && [ ! -e leading ] && [ ! -e incomplete ] || return 0
+    files=$(list_slot_files "$(cat upstream)" 2>/dev/null) || return 0
+    if [ -z "$files" ]; then
+        rm -f logical_slots
+        return
+    fi
+    first=$(printf '%s\n' "$files" | cut -d ' ' -f 1 | sort -n | head -n 1)
+    last=$(printf '%s\n' "$files" | cut -d ' ' -f 2 | sort -n | tail -n 1)
+    for _ in 1 2 3 4 5; do
+        if [ "$(sql "select greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= $last")" = t ]; then
+            printf '%s\n' "$files" >"logical_slots.$$"
+            sync "logical_slots.$$"
+            mv "logical_slots.$$" logical_slots
+            retain_wal "$first"
+            return
+        fi
+        sleep 0.1
+    done
+}
+
+retain_wal() {
+    sql "$(slot_statements "$RETAINING_SLOT")
+        select pg_replication_slot_advance(slot_name, '0/0'::pg_lsn + $1) from pg_replication_slots
+        where slot_name = '$RETAINING_SLOT' and restart_lsn - '0/0' < $1" >/dev/null
+}
+
+# Prints the position at which a server's WAL begins.
+oldest_wal() { segment_start "$(query "$1" "select min(substr(name, 9)) from pg_ls_waldir() where length(name) = 24")"; }
+
+# A member that was copied after a consumer has stopped lacks the WAL that the consumer has yet to read.
+check_candidate_has_wal() {
+    has_logical_wal || return 0
+    oldest=$(oldest_wal "host=$MEMBER_HOST port=$MEMBER_PORT${PRIMARY_TLS:+$VERIFY}")
+    behind=$(sql "select string_agg(slot_name, ', ') from $USERS_SLOTS and restart_lsn - '0/0' < $oldest")
+    [ -z "$behind" ] || fail "$MEMBER_NAME lacks the WAL of the logical slots $behind; let their consumers catch up, or drop them"
+}
+
+# Restarts a standby that is about to be promoted, if it has slots to load. After a switchover, the old primary has their last state.
+load_logical_slots() {
+    has_logical_wal || return 0
+    copy_logical_slots || true
+    [ -s logical_slots ] || return 0
+    # Lower limits need a start without `hot_standby`, which a server with logical slots refuses.
+    [ ! -e pgdata/standby.signal ] || ! must_lower_limits || end_recovery
+    set_upstream ""
+    touch led loading_slots
+    stop_server
+    while [ -e loading_slots ]; do sleep 0.01; done
+}
+
+# Runs before each start of the server.
+install_logical_slots() {
+    rm -rf "pgdata/pg_replslot/$HORIZON_SLOT"_*
+    [ -e loading_slots ] && [ -s logical_slots ] || return 0
+    oldest=$(segment_start "$(cd pgdata/pg_wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}' | cut -c 9- | sort | head -n 1)")
+    while read -r first _ path contents; do
+        if [ "$first" -ge "$oldest" ]; then
+            mkdir -p "pgdata/${path%/*}"
+            printf %s "$contents" | base64 -d >"pgdata/$path"
+            sync "pgdata/$path" "pgdata/${path%/*}" pgdata/pg_replslot
+        else
+            echo "leaving out $path, because this member lacks that slot's WAL" >&2
+        fi
+    done <logical_slots
+    rm logical_slots
+}
