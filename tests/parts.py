@@ -129,6 +129,7 @@ PARTS = {
     "redis-sharded": Part("recipes.test_redis_cluster recipes.test_redis_sentinel"),
     "postgres": Part("recipes.test_postgres recipes.test_postgres_settings"),
     "postgres-faults": Part("recipes.test_postgres_faults recipes.test_postgres_recovery"),
+    "postgres-slots": Part("recipes.test_postgres_slots"),
     "postgres-users": Part("recipes.test_first_apply recipes.test_postgres_users"),
     "postgres-upgrade": Part("recipes.test_postgres_upgrade"),
     "second-day": Part("recipes.test_online_changes recipes.test_pooler recipes.test_drills"),

@@ -76,6 +76,36 @@ class MariaDbTest(RecipeTest):
         before = self.count()
         until("the event runs in the copy", lambda: self.count() > before)
 
+    def test_changes_of_primary_keep_the_states_of_events(self) -> None:
+        service = self.service
+        self.query(
+            """use shop; create table paid (id int);
+            create event tick on schedule every 1 second do insert into writes values (1);
+            create event tidy on schedule every 1 second do do 1;
+            create event bonus on schedule at now() + interval 4 second on completion preserve
+                do insert into paid values (1)"""
+        )
+        until("the bonus is paid", lambda: self.query("select count(*) from shop.paid") == ["1"])
+        self.query("alter event shop.tidy disable")
+        states = "select name, status from mysql.event order by name; select count(*) from shop.paid"
+        for change in [lambda: service.command("switchover"), lambda: service.kill(service.primary())]:
+            old = service.primary()
+            change()
+            service.await_failover(old)
+            service.settle()
+            before = self.count()
+            until("the enabled event runs", lambda before=before: self.count() > before + 1)
+            self.assertEqual(self.query(states), "bonus DISABLED tick ENABLED tidy DISABLED 1".split())
+
+    def test_tables_that_copies_cannot_keep_consistent_are_refused(self) -> None:
+        for engine in ["MyISAM", "Aria", "MEMORY"]:
+            result = run(*self.command(f"create table shop.t (id int) engine = {engine}", None), env=ENVIRONMENT)
+            self.assertIn("NO_ENGINE_SUBSTITUTION", result.stderr)
+        # A primary of an earlier version of the recipe accepts them, and its replicas have to follow.
+        self.query("set enforce_storage_engine = null; create table shop.t (id int) engine = MyISAM")
+        self.query("insert into shop.writes values (1)")
+        self.await_rows(1)
+
     def test_flush_on_a_replica_counts_in_no_position_and_forces_no_copy(self) -> None:
         service = self.service
         self.await_rows(0)

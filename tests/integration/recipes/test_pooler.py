@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 
-from tests.compat.harness import until
+from tests.compat.harness import send, until
 from tests.integration.databases import PASSWORD, DatabaseError
 from tests.integration.load import Load
 from tests.integration.recipes.administration import PostgresCase
@@ -13,11 +13,11 @@ from tests.integration.recipes.deployment import Service, await_writes
 
 
 class PoolerTest(PostgresCase):
-    def start_pooled(self) -> Service:
+    def start_pooled(self, *lines: str) -> Service:
         self.require("pgbouncer", "databases")
         self.deploy(3)
         self.deployment.set_secret("app", "secret")
-        service = self.serve(self.recipe("pooler = true", 'users.app = "app"'))
+        service = self.serve(self.recipe("pooler = true", 'users.app = "app"', *lines))
         self.load.stop()
         self.query("grant all on writes to public; create role other login password 'own'")
         self.poolers = [member.addresses["sql"] for member in service.members(component="pgbouncer")]
@@ -47,6 +47,22 @@ class PoolerTest(PostgresCase):
         service.kill(old)
         service.await_failover(old)
         self.assert_nothing_lost()
+
+    def test_connections_to_a_silent_primary_do_not_fill_the_pool(self) -> None:
+        service = self.start_pooled("pooler_settings.default_pool_size = 2")
+        old = service.primary()
+        pooler = next(it for it in service.members(component="pgbouncer") if it.host != old.host)
+        address = pooler.addresses["sql"]
+        with contextlib.ExitStack() as sessions:
+            for _ in range(2):
+                sessions.enter_context(contextlib.closing(self.connect(address))).query("begin; select")
+            send(service.home(old), signal.SIGSTOP)
+            service.await_failover(old)
+            servers = "show servers"
+            old_port = f"|{old.addresses['sql'].split(':')[1]}|"
+            with contextlib.closing(self.connect(address, database="pgbouncer")) as console:
+                until("they are dropped", lambda: all(old_port not in row for row in console.query(servers)))
+            self.start_load(lambda: self.connect(address))
 
     def logs_in(self, address: str, login: str) -> bool:
         with contextlib.closing(self.connect(address, login=login)) as session:

@@ -7,7 +7,8 @@ import shutil
 import signal
 import time
 
-from tests.compat.harness import until
+from tests.compat.harness import output, until
+from tests.integration.databases import PASSWORD
 from tests.integration.recipes.administration import PostgresCase
 from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes, with_lines
 
@@ -116,8 +117,37 @@ class FaultsTest(PostgresCase):
             "the old primary's slot has advanced", lambda: self.query(position, old) == self.query(position)
         )
         self.query("select pg_drop_replication_slot('external')")
+        self.query("select pg_drop_replication_slot('changes')")
         names = "select slot_name from pg_replication_slots where slot_name !~ '^holdfast_'"
         until("no member has a stale slot", lambda: self.on_all(names) == [])
+
+    def test_service_that_follows_this_one_acknowledges_no_commit(self) -> None:
+        service = self.start()
+        text = self.recipe(f'source = "{service.address()}"', "roles.acks = 0")
+        Service(self.deployment, "copy", edit(text, "instances = 3", "instances = 1")).start()
+        senders = "select sync_state from pg_stat_replication order by 1"
+        until("only its own standbys count", lambda: self.query(senders) == ["async", "quorum", "quorum"])
+
+    def test_first_password_with_a_line_break_can_be_rotated(self) -> None:
+        self.deploy(3)
+        self.deployment.set_secret("postgres-password", f"{PASSWORD}\n")
+        self.service = service = Service(self.deployment, "first", self.recipe()).start()
+        self.deployment.set_secret("postgres-password", PASSWORD)
+        self.prepare()
+        service.settle()
+        self.start_load(self.connect)
+        service.command("switchover")
+        service.settle()
+        self.assert_nothing_lost()
+
+    def test_member_starts_after_a_kubelet_has_given_its_volume_to_a_group(self) -> None:
+        service = self.start()
+        replica = service.replicas()[0]
+        service.kill_host(replica)
+        output("chmod", "-R", "g+rwX", self.data(replica))
+        self.deployment.start_stopped()
+        until("it has restarted", lambda: any(m.incarnation > replica.incarnation for m in service.members()))
+        service.settle()
 
     def test_hook_that_hangs_is_visible(self) -> None:
         self.deploy(3)

@@ -6,7 +6,7 @@ import contextlib
 import shutil
 import signal
 
-from tests.compat.harness import until
+from tests.compat.harness import send, until
 from tests.integration.databases import Redis
 from tests.integration.recipes.deployment import (
     RecipeTest,
@@ -87,6 +87,34 @@ class RedisTest(ElectedScenarios, RecipeTest):
         service.command("switchover", "--to", replica.id, "--force")
         service.settle()
         self.assertEqual(lost_writes(self.load.connect, self.load.acknowledged), [])
+
+    def test_primary_without_replicas_stops_and_sets_its_last_writes_aside(self) -> None:
+        self.start()
+        service = self.service
+        self.load.stop()
+        old, replicas = service.primary(), service.replicas()
+        with contextlib.closing(Redis(old.addresses["redis"])) as client:
+            until("it requires a replica", lambda: client.call("CONFIG", "GET", "min-replicas-to-write")[1] == "1")
+            for replica in replicas:
+                send(service.home(replica), signal.SIGSTOP)
+            client.call("CLIENT", "KILL", "TYPE", "replica")
+            self.assertRaisesRegex(OSError, "NOREPLICAS", client.call, "SET", "refused", 1)
+            # Stands for a write from before it has noticed.
+            client.call("CONFIG", "SET", "min-replicas-to-write", 0)
+            client.call("SET", "unreplicated", 1)
+            client.call("CONFIG", "SET", "appendfsync", "always")
+            client.call("SET", "synced", 1)
+        service.kill(old)
+        for replica in replicas:
+            send(service.home(replica), signal.SIGCONT)
+        service.await_failover(old)
+        service.settle()
+        logs = until("it is set aside", lambda: list(service.home(old).glob("data/aside/*/*.incr.aof")))
+        self.assertTrue(any(b"unreplicated" in log.read_bytes() for log in logs))
+        new = service.primary()
+        service.command("switchover")
+        service.settle()
+        self.assertEqual(list(service.home(new).glob("data/aside/*")), [])
 
     def test_aborted_removal_of_a_shard_keeps_its_data(self) -> None:
         self.deploy(3)

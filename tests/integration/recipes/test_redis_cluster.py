@@ -96,6 +96,38 @@ class ClusterTest(RecipeTest):
             own = next(line.split() for line in lines if "myself" in line)
             self.assertEqual((own[2], own[8:]), ("myself,master", []))
 
+    def test_aborted_growth_by_two_shards_ends(self) -> None:
+        service = self.service
+        service.command("scale", "--shards", 5)
+        until("slots move", lambda: slots(service.primary(3)) > 0 and service.replicas(4))
+        self.sandbox.output("change", "abort", service.name)
+        service.settle(RESHARDING_DEADLINE_S)
+        self.assert_balanced(3)
+        self.assert_nothing_lost()
+
+    def test_host_with_most_primaries_is_lost(self) -> None:
+        service = self.service
+        shards = {shard: service.members(shard) for shard in range(3)}
+        hosts = [member.host for group in shards.values() for member in group]
+        host = max(hosts, key=hosts.count)
+        moved = {shard: m for shard, group in shards.items() for m in group if m.host == host}
+        for shard, member in moved.items():
+            if member.role != "primary":
+                service.command("switchover", "--to", member.id)
+            service.settle()
+            self.assertEqual(service.primary(shard).id, member.id)
+        self.load.stop()
+        for shard in moved:
+            service.await_replication(shard)
+        self.sandbox.kill_host(host)
+        for shard, old in moved.items():
+            service.await_failover(old, shard)
+        self.load.start()
+        self.assert_nothing_lost()
+        self.deployment.start_stopped()
+        service.settle()
+        self.assert_balanced(3)
+
     def test_nodes_that_lose_their_volumes_rejoin(self) -> None:
         service = self.service
         self.load.stop()

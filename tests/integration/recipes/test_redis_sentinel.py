@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 
-from tests.compat.harness import until
+from tests.compat.harness import send, until
 from tests.integration.databases import PASSWORD, Redis
 from tests.integration.recipes.deployment import (
     RecipeTest,
     Service,
     await_writes,
     built_in,
+    edit,
     lost_writes,
     members,
     with_new_release,
@@ -154,6 +156,49 @@ class SentinelTest(RecipeTest):
         service.settle()
         self.load.start()
         self.assert_nothing_lost()
+
+    def test_replica_that_is_still_copying_is_not_elected(self) -> None:
+        service = self.service
+        service.use(edit(edit(self.recipe, "shards = 2", "shards = 1"), "instances = 2", "instances = 1"))
+        self.start()
+        self.load.stop()
+        old = service.primary()
+        with contextlib.closing(Redis(old.addresses["redis"])) as client:
+            client.call("CONFIG", "SET", "appendfsync", "always", "rdb-key-save-delay", 10_000_000)
+            client.call("SET", "synced", 1)
+        service.command("scale", 2, "--component", "redis")
+        for sentinel in service.members(component="sentinel"):
+            with contextlib.closing(Redis(sentinel.addresses["sentinel"])) as client:
+                until("it is known", lambda c=client: "err" in sum(c.call("SENTINEL", "REPLICAS", "shard-0"), []))
+        service.kill(old)
+        until("it has resumed", lambda: service.primary().incarnation > old.incarnation)
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+
+    def test_primary_that_is_cut_off_refuses_writes(self) -> None:
+        self.start()
+        service = self.service
+        self.load.stop()
+        others = [*service.replicas(), *service.members(component="sentinel")]
+        with contextlib.closing(Redis(service.primary().addresses["redis"])) as client:
+
+            def is_refused() -> bool:
+                try:
+                    return not client.call("SET", "key", 1)
+                except OSError as error:
+                    return "NOREPLICAS" in str(error)
+
+            for other in others:
+                send(service.home(other), signal.SIGSTOP)
+            until("it refuses writes", is_refused)
+            for other in others:
+                send(service.home(other), signal.SIGCONT)
+        service.settle()
+        self.load.start()
+        self.assert_nothing_lost()
+        refused = self.sandbox.run("service", "scale", service.name, "--shards", 3, "--component", "redis")
+        self.assertIn("moves no keys", refused.stderr)
 
     def test_planned_changes_lose_nothing(self) -> None:
         self.start()
