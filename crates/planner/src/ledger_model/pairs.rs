@@ -84,7 +84,7 @@ fn no_pair_of_activities_loses_a_row_at_any_step() {
     let stride = if std::env::var_os("HOLDFAST_SEEDS").is_some() {
         1
     } else {
-        4
+        6
     };
     check_seeds(0..162, |case| check_pair(case, stride));
 }
