@@ -9,6 +9,8 @@
 
 RETAINING_SLOT=holdfast_retain
 HORIZON_SLOT=holdfast_horizon
+# Those two kinds, and the members' own.
+OWN_SLOTS='^holdfast_(retain|horizon_[01]|[0-9]+)$'
 USERS_SLOTS="pg_replication_slots where slot_type = 'logical' and not temporary and wal_status <> 'lost'
     and confirmed_flush_lsn is not null and slot_name !~ '$OWN_SLOTS'"
 

@@ -2,8 +2,6 @@
 # The server's process, connections to it, and its periodic upkeep.
 
 SLOT=holdfast_$HOLDFAST_INSTANCE
-# The names of the members' slots, and of those of logical.sh.
-OWN_SLOTS='^holdfast_([0-9]+|retain|horizon_[01])$'
 LOCAL="host='$HOLDFAST_DATA' port=$PORT"
 # The options for a connection to an instance that has a certificate from the cluster.
 VERIFY=${HOLDFAST_TLS_CA:+" sslmode=verify-ca sslrootcert='$HOLDFAST_TLS_CA'"}

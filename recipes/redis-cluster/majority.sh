@@ -1,4 +1,4 @@
-# shellcheck shell=sh
+# shellcheck shell=sh disable=SC2154 # run.sh sets `me`
 # Failovers that Redis Cluster cannot make.
 #
 # Its elections need the votes of most primaries, and after a few switchovers one host can have most of them. The recipe therefore
@@ -11,7 +11,7 @@
 TAKEOVER_SECONDS=4
 # As in Redis's own elections, a replica that has been without its primary for longer is too far behind.
 MAX_LINK_DOWN_SECONDS=60
-IS_DOWN='$3 ~ /(^|,)(fail\??|noaddr|handshake)(,|$)/'
+DOWN_FLAGS='(^|,)(fail[?]?|noaddr|handshake)(,|$)'
 
 watch_majority() {
     seconds=0
@@ -33,8 +33,8 @@ judge_majority() {
 
 # Prints `isolated`, `orphaned` or nothing, from CLUSTER NODES on standard input and a file with "ADDRESS HOST" for each node.
 decide_majority() {
-    awk 'FILENAME != "-" { host[$1] = $2; if (!listed[$2]++) hosts++; next }
-        { split($2, address, "@"); down[$1] = '"$IS_DOWN"'; has_replica[$4] = 1 }
+    awk -v flags="$DOWN_FLAGS" 'FILENAME != "-" { host[$1] = $2; if (!listed[$2]++) hosts++; next }
+        { split($2, address, "@"); down[$1] = $3 ~ flags; has_replica[$4] = 1 }
         $3 ~ /myself/ { me = $1; primary = $4 }
         !down[$1] && (address[1] in host) && !reached[host[address[1]]]++ { reached_hosts++ }
         $3 ~ /master/ && NF > 8 { voters++; if (!down[$1]) reached_voters++ }
@@ -56,7 +56,7 @@ take_over() {
 most_advanced() {
     nodes=$(cluster_nodes) || return
     primary=$(echo "$nodes" | awk '$3 ~ /myself/ { print $4 }')
-    echo "$nodes" | awk -v primary="$primary" '$4 == primary && !('"$IS_DOWN"') { sub(/@.*/, "", $2); print $2 }' |
+    echo "$nodes" | awk -v primary="$primary" -v flags="$DOWN_FLAGS" '$4 == primary && $3 !~ flags { sub(/@.*/, "", $2); print $2 }' |
         while read -r node; do
             echo "$(ask "${node%:*}" "${node##*:}" info replication | field master_repl_offset | grep . || echo 0) $node"
         done | sort -n | tail -n 1 | cut -d ' ' -f 2
