@@ -242,6 +242,9 @@ fn urgency(all: &ServiceRecords, group: &Group, reported: &ReportChanges) -> Urg
 
 /// Whether a member's progress in the log can change the group's plan.
 fn awaits_positions(group: &Group) -> bool {
-    let mut members = group.replication.members.iter();
-    group.replication.phase() != RolePhase::Serving || members.any(|member| !member.in_sync || member.leaving)
+    let replication = &group.replication;
+    let mut members = replication.members.iter();
+    replication.phase() != RolePhase::Serving
+        || replication.has_backlog()
+        || members.any(|member| !member.in_sync || member.leaving)
 }

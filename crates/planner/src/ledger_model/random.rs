@@ -61,7 +61,7 @@ fn no_combination_of_changes_loses_a_row() {
 /// These change `acks` in a failover, in a pause or while a replica lags, or pause a group whose former primary is ahead.
 #[test]
 fn rare_combinations_lose_no_row() {
-    [19_124, 20_000, 23_200, 23_831, 40_389]
+    [4_304, 19_124, 20_000, 23_200, 23_831, 40_389]
         .into_iter()
         .for_each(check);
 }
