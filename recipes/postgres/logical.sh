@@ -79,17 +79,12 @@ check_candidate_has_wal() {
     [ -z "$behind" ] || fail "$MEMBER_NAME lacks the WAL of the logical slots $behind; let their consumers catch up, or drop them"
 }
 
-# Restarts a standby that is about to be promoted, if it has slots to load. After a switchover, the old primary has their last state.
-load_logical_slots() {
+# Asks for a start with the slots. They have to be there before the promotion, or the server would remove catalog rows that they need.
+# After a switchover, the old primary has their last state.
+request_logical_slots() {
     has_logical_wal || return 0
     copy_logical_slots || true
-    [ -s logical_slots ] || return 0
-    # Lower limits need a start without `hot_standby`, which a server with logical slots refuses.
-    [ ! -e pgdata/standby.signal ] || ! must_lower_limits || end_recovery
-    set_upstream ""
-    touch led loading_slots
-    stop_server
-    while [ -e loading_slots ]; do sleep 0.01; done
+    [ ! -s logical_slots ] || touch led loading_slots
 }
 
 # Runs before each start of the server.

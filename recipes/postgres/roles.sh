@@ -14,6 +14,8 @@ probe() {
         echo "$state" "data_version=${data_major:-0}" "$(unarchived)"
         return
     fi
+    # A promotion can include a restart. The controllers give it the hook's timeout.
+    [ ! -e promoting ] || { echo refusing=true; return; }
     case $(server_state) in
         accepting) echo refusing=true ;;
         rejecting) probe_without_sql ;;
@@ -187,7 +189,7 @@ promote() {
         return
     fi
     touch promoting
-    load_logical_slots
+    request_logical_slots
     end_recovery
     # Two promotions in a row can choose the same timeline number. This comment tells them apart.
     if tail -n 1 "$(history_file)" | grep -q '^[0-9]'; then
@@ -202,10 +204,10 @@ promote() {
 end_recovery() {
     set_upstream ""
     touch led
-    if [ -e pgdata/standby.signal ] && must_lower_limits; then
-        touch lowering
+    if [ -e pgdata/standby.signal ] && must_lower_limits; then touch lowering; fi
+    if [ -e lowering ] || [ -e loading_slots ]; then
         stop_server
-        while [ -e lowering ]; do sleep 0.01; done
+        while [ -e lowering ] || [ -e loading_slots ]; do sleep 0.01; done
     fi
     touch promoted
     attempts=0

@@ -10,7 +10,7 @@
 #   unbound     exists while the primary may lack a certificate of the user's (server.sh)
 #   fenced_at   the position of a fenced server that accepts no connections
 #   promoted    exists from the request for a promotion until the next start as a standby
-#   promoting   exists until the new timeline's history is complete
+#   promoting   exists from the start of a promotion until the new timeline's history is complete
 #   lowering    asks for a start with the configured limits, which only a promotion may follow
 #   led         exists from a promotion until the member has dropped its logical slots
 #   leading     exists while the member is the primary of a group that follows a source

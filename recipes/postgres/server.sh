@@ -139,19 +139,21 @@ run_server() {
     rm -f fenced_at leading accounts
     [ -s upstream ] || rm -f streamed
     configure
-    # A hot standby refuses to start with lower limits than its last primary's.
+    # A hot standby refuses to start with lower limits than its last primary's, and any other standby with logical slots. A recovery
+    # from an empty archive replays the same WAL, and then promotes the server.
     if mv lowering promoted 2>/dev/null; then
-        hot_standby=off
+        set -- -c hot_standby=off -c restore_command=false
+        mv pgdata/standby.signal pgdata/recovery.signal
         cp config/limits limits.new
     else
-        hot_standby=on
-        rm -f promoted
+        set -- -c hot_standby=on
+        rm -f promoted pgdata/recovery.signal
         standby_limits >limits.new
     fi
     mv limits.new limits
     rm -f loading_slots
     # shellcheck disable=SC2046 # one word per option
-    postgres -D pgdata -c config_file="$HOLDFAST_DATA/server.conf" -c hot_standby=$hot_standby $(limit_options <limits) &
+    postgres -D pgdata -c config_file="$HOLDFAST_DATA/server.conf" "$@" $(limit_options <limits) &
     echo $! >server.pid
     wait $! && has_crashed=false || has_crashed=true
     rm server.pid
