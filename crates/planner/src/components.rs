@@ -81,6 +81,8 @@ pub(crate) struct Directive {
     pub(crate) keeps_primary: bool,
     /// The desired version has other `acks`, and is held back until the group has a primary.
     pub(crate) defers_acks: bool,
+    /// The desired version is asynchronous, and is held back only until the primary has reported a barrier's position.
+    pub(crate) needs_sign_of_life: bool,
     /// The group loads a backup, if it is one of the first of its component.
     pub(crate) restores: bool,
     /// The backup operation for which the group may upload its part.
@@ -107,6 +109,7 @@ impl Directive {
             may_reshard: false,
             keeps_primary: false,
             defers_acks: false,
+            needs_sign_of_life: false,
             restores: false,
             backup: None,
             last_backup: None,

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use service_machine::group::{Replication, RolePhase, Stage};
+use service_machine::group::{Member, Replication, RolePhase, Stage};
 use service_machine::workload::{Election, hook};
 use service_machine::{
     Desired, Group, GroupId, Instance, InstanceIntent, InstanceState, Operation, OperationState, Phase,
@@ -298,7 +298,9 @@ impl<'a> Coordinator<'a> {
             _ if is_stopping || !group.started => Desired::Paused,
             _ => Desired::Running,
         };
-        let (version, restarts) = if self.may_update(group, retires, changes) {
+        let may_update = self.may_update(group, retires, changes);
+        let needs_sign_of_life = may_update && self.awaits_sign_of_life(group);
+        let (version, restarts) = if may_update && !needs_sign_of_life {
             (service.version, service.restarts)
         } else {
             (group.version, group.restarts)
@@ -320,7 +322,8 @@ impl<'a> Coordinator<'a> {
             may_finish_removal: self.rules.may_finish_removal,
             may_reshard: self.resharding == Some(group.id.shard) && self.may_run_hook,
             keeps_primary: self.rules.keeps_primaries,
-            defers_acks: self.awaits_primary(group),
+            defers_acks: needs_sign_of_life || self.awaits_primary(group),
+            needs_sign_of_life,
             restores: self.all.backup_to_load(&group.id.component).is_some(),
             backup: None,
             last_backup: group
@@ -368,6 +371,16 @@ impl<'a> Coordinator<'a> {
             && group.stage() != Stage::Bootstrapping
             && replication.phase() != RolePhase::Vacant
             && !is_serving()
+    }
+
+    /// Whether `acks` would fall to 0 before the primary has reported a position. It may have failed unnoticed, and one replica
+    /// would then suffice for its failover, even one that lacks acknowledged writes.
+    fn awaits_sign_of_life(&self, group: &Group) -> bool {
+        let replication = &group.replication;
+        let is_silent = |primary: &Member| primary.target.is_none() && !primary.has_open_backlog();
+        self.acks(group).is_some_and(|(old, new)| old > 0 && new == 0)
+            && replication.phase() == RolePhase::Serving
+            && replication.member(replication.primary).is_some_and(is_silent)
     }
 
     fn may_update(&self, group: &Group, retires: bool, changes: &Changes) -> bool {

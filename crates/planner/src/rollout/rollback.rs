@@ -162,11 +162,8 @@ fn check(
         .any(|instance| instance.prefetch_version == all.service.version);
     let is_untouched = (is_downloading || failed_validation(all).is_some() || all.awaited_task().is_some())
         && all.instances.iter().all(has_stable_program);
-    if !keeps_volumes(
-        spec,
-        combined.as_ref().unwrap_or(stable),
-        is_cancelled || is_untouched,
-    ) {
+    // A cancellation is an operator's command, so only a hazard holds it.
+    if !is_cancelled && !keeps_volumes(spec, combined.as_ref().unwrap_or(stable), is_untouched) {
         return Err(HoldCause::Data);
     }
     let target = Target {

@@ -57,6 +57,21 @@ fn every_way_back_from_lower_acks_is_refused() {
 }
 
 #[test]
+fn a_cancellation_takes_back_an_update_that_has_added_a_member() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let mut grown = database(4, 1, &[]);
+    grown.spec.launch.command = vec!["second".to_owned()];
+    world.apply(&[grown]);
+    world.until(|world| world.database().running().len() == 4);
+    let rollout = world.records.service.status.rollout.as_ref();
+    let operation = rollout.expect("it has begun").operation;
+    world.commit(Change::Cancel(Cancel { operation }));
+    world.until(|world| world.records.service.version == 1);
+    world.settle();
+    assert_eq!(world.database().running().len(), 3);
+}
+
+#[test]
 fn a_volume_is_not_attached_to_a_group_that_is_electing_its_primary() {
     let mut world = World::running(&[database(3, 1, &[])]);
     let [primary, replaced, other] = world.members();
@@ -246,6 +261,24 @@ fn raised_acks_do_not_vouch_for_the_rows_that_a_replica_lags_behind() {
     assert_eq!(world.primary(), primary);
     assert!(world.database().is_complete(primary));
     world.until(|world| !world.group().replication.has_backlog());
+}
+
+#[test]
+fn acks_do_not_fall_under_a_primary_that_has_failed_unnoticed() {
+    let mut world = World::running(&[database(3, 1, &[])]);
+    let [primary, current, lagging] = world.members();
+    world.stalled.insert(lagging);
+    world.run_for(1000);
+    let acknowledged = world.database().acknowledged().clone();
+    for member in [primary, current] {
+        world.power_off(world.instance(member).host, Loss::Nothing);
+    }
+    world.apply(&[database(3, 0, &[])]);
+    world.run_for(20_000);
+    assert_eq!(world.group().replication.primary, primary);
+    world.heal();
+    world.settle();
+    assert!(world.database().acknowledged().is_superset(&acknowledged));
 }
 
 #[test]

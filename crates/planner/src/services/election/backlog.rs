@@ -8,6 +8,7 @@
 //! ```
 //!
 //! The barrier is kept in the primary's own member record. It starts again after a restart or a change of the primary.
+//! Before `acks` falls to 0, the same barrier shows that the primary is still alive.
 
 use service_machine::group::{Member, MemberEvent};
 use service_machine::workload::{Election, Roles};
@@ -49,14 +50,19 @@ pub(super) fn advance(
     let waits_for_replicas = |instance: &Instance| {
         !instance.is_reloading() && !context.part(instance.version).is_none_or(is_asynchronous)
     };
-    if roles.acks == 0 || primary.target.is_some_and(is_copied) {
+    let is_due = if context.directive.needs_sign_of_life {
+        primary.round == 0
+    } else {
+        primary.has_open_backlog()
+            && draft
+                .instances
+                .get(&primary.instance)
+                .is_some_and(waits_for_replicas)
+    };
+    let has_ended = roles.acks == 0 || primary.target.is_some_and(is_copied);
+    if has_ended && !context.directive.needs_sign_of_life {
         primary.after(MemberEvent::EndBacklog)
-    } else if primary.has_open_backlog()
-        && draft
-            .instances
-            .get(&primary.instance)
-            .is_some_and(waits_for_replicas)
-    {
+    } else if is_due {
         primary.after(MemberEvent::AwaitBarrier(draft.group.replication.round + 1))
     } else {
         primary
