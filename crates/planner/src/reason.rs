@@ -107,6 +107,8 @@ pub(crate) enum Reason {
     },
     #[error("no primary: {0}, and it has no replica; it resumes once it runs again")]
     OnlyMemberDown(String),
+    #[error("no primary: {0} was the last one, and is offline; start it with `holdfast instance online`")]
+    PrimaryOffline(String),
     #[error(
         "no primary: the last one, {primary}, has returned with less data than {ahead}; choose one with `holdfast service \
          switchover --to INSTANCE --force`"
@@ -194,6 +196,7 @@ impl Reason {
             Reason::AwaitingRoles
             | Reason::NoPrimary { .. }
             | Reason::OnlyMemberDown(_)
+            | Reason::PrimaryOffline(_)
             | Reason::StalePrimary { .. }
             | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary
@@ -242,6 +245,7 @@ impl Reason {
             Reason::MoveNeedsPrimary { .. }
             | Reason::NoPrimary { .. }
             | Reason::OnlyMemberDown(_)
+            | Reason::PrimaryOffline(_)
             | Reason::StalePrimary { .. }
             | Reason::PrimaryWithoutPosition { .. }
             | Reason::NoEligiblePrimary

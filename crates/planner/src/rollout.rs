@@ -66,12 +66,13 @@ pub(crate) fn advance(snapshot: Snapshot<'_>, gates: &Gates, status: &mut Status
     let is_current =
         |rollout: &Rollout| rollout.to == service.version && rollout.restarts == service.restarts;
     if status.rollout.as_ref().is_some_and(is_current) {
-        if !is_proven
-            && status
-                .rollout
-                .as_ref()
-                .is_some_and(|rollout| !rollout.is_rollback)
-        {
+        // Settings alone cannot fail, but an operator can take them back.
+        let may_return = |rollout: &Rollout| {
+            let has_other_settings = status.last_good != service.version;
+            !rollout.is_rollback
+                && (!is_proven || (has_other_settings && rollback::is_cancelled(all, rollout)))
+        };
+        if status.rollout.as_ref().is_some_and(may_return) {
             rollback::decide(snapshot, gates, status, &mut transition);
         }
         if !transition.halts {

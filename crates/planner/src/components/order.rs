@@ -347,7 +347,10 @@ impl<'a> Coordinator<'a> {
     /// Whether the desired `acks` would make a primary wait for acknowledgements that its replicas cannot give yet. The group
     /// grows first.
     fn awaits_replicas(&self, group: &Group) -> bool {
-        let in_sync = group.replication.replicas().filter(|replica| replica.in_sync);
+        let is_ready = |instance: &Instance| instance.state() == InstanceState::Ready;
+        let replicas = group.replication.replicas();
+        let in_sync = replicas
+            .filter(|replica| replica.in_sync && self.all.instance(replica.instance).is_some_and(is_ready));
         self.acks(group)
             .is_some_and(|(old, new)| new > old.max(in_sync.count()))
             && group.started

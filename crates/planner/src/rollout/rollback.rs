@@ -12,7 +12,13 @@ use crate::change::Gates;
 use crate::driver::Snapshot;
 use crate::reason::{HoldCause, Reason};
 
-/// Rolls back the rollout in `status`, whose target is not the stable template, if it has failed or was cancelled.
+pub(super) fn is_cancelled(all: &ServiceRecords, rollout: &Rollout) -> bool {
+    let mut operations = all.operations.iter();
+    operations
+        .any(|operation| operation.id == rollout.operation && operation.state() == OperationState::Cancelling)
+}
+
+/// Rolls back the rollout in `status` if it has failed or was cancelled.
 pub(super) fn decide(
     snapshot: Snapshot<'_>,
     gates: &Gates,
@@ -23,9 +29,7 @@ pub(super) fn decide(
     let (Some(rollout), Some(stable)) = (&mut status.rollout, all.stable_spec()) else {
         return;
     };
-    let is_cancelled = all.operations.iter().any(|operation| {
-        operation.id == rollout.operation && operation.state() == OperationState::Cancelling
-    });
+    let is_cancelled = is_cancelled(all, rollout);
     let failed_replay = all
         .schemas
         .failed_replay

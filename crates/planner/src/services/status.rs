@@ -23,7 +23,7 @@ pub(super) fn update_status(context: &Context<'_>, draft: &Draft<'_>) -> Vec<Dec
         .count();
     let health = match goal {
         Goal::Run(0) | Goal::Pause | Goal::Delete => Health::Idle,
-        Goal::Run(target) if context.is_shard() && draft.expected_ready(target) == 0 => Health::Idle,
+        Goal::Run(target) if context.is_shard() && ready + draft.expected_ready(target) == 0 => Health::Idle,
         Goal::Run(target) if ready >= draft.expected_ready(target) => Health::Ready,
         Goal::Run(_) if ready > 0 => Health::Degraded,
         Goal::Run(_) => Health::NoneReady,

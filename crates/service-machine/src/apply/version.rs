@@ -98,7 +98,7 @@ impl Edit<'_, '_> {
             .rollout
             .as_ref()
             .is_some_and(|own| own.operation == operation);
-        if self.check.is_none() || !is_current || status.last_good == 0 || all.is_proven() {
+        if self.check.is_none() || !is_current || [0, all.service.version].contains(&status.last_good) {
             return Ok(());
         }
         let stable = self.stored_version(status.last_good)?;

@@ -58,17 +58,23 @@ fn every_way_back_from_lower_acks_is_refused() {
 
 #[test]
 fn a_cancellation_takes_back_an_update_that_has_added_a_member() {
-    let mut world = World::running(&[database(3, 1, &[])]);
-    let mut grown = database(4, 1, &[]);
-    grown.spec.launch.command = vec!["second".to_owned()];
-    world.apply(&[grown]);
-    world.until(|world| world.database().running().len() == 4);
-    let rollout = world.records.service.status.rollout.as_ref();
-    let operation = rollout.expect("it has begun").operation;
-    world.commit(Change::Cancel(Cancel { operation }));
-    world.until(|world| world.records.service.version == 1);
-    world.settle();
-    assert_eq!(world.database().running().len(), 3);
+    for restarts in [true, false] {
+        let mut world = World::running(&[database(3, 1, &[])]);
+        let mut grown = database(4, 1, &[]);
+        grown
+            .spec
+            .launch
+            .command
+            .extend(restarts.then(|| "second".to_owned()));
+        world.apply(&[grown]);
+        world.until(|world| world.database().running().len() == 4);
+        let rollout = world.records.service.status.rollout.as_ref();
+        let operation = rollout.expect("it has begun").operation;
+        world.commit(Change::Cancel(Cancel { operation }));
+        world.until(|world| world.records.service.version == 1);
+        world.settle();
+        assert_eq!(world.database().running().len(), 3);
+    }
 }
 
 #[test]
@@ -299,6 +305,8 @@ fn a_shard_whose_members_are_all_offline_is_not_ready() {
     world.run_for(20_000);
     assert_eq!(world.records.groups[&shard(1)].status.health(), Health::Idle);
     assert_eq!(world.records.service.status.health(), Health::Degraded);
+    let reason = &world.records.groups[&shard(1)].status.reason;
+    assert!(reason.contains("holdfast instance online"), "{reason}");
 }
 
 /// Does what members that elect their own primary do after a restart.

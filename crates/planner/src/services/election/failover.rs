@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use service_machine::group::{Member, RolePhase};
 use service_machine::workload::{REPLICA, Roles, hook};
-use service_machine::{Cause, InstanceState, instance_name};
+use service_machine::{Cause, InstanceIntent, InstanceState, instance_name};
 
 use super::switchover::SWITCHOVER_RETRY_MS;
 use super::{RoleEvent, confirmed, live, members, probed, resumption};
@@ -229,23 +229,24 @@ pub(super) fn finish_failover(context: &Context<'_>, draft: &Draft<'_>, roles: &
     let fenced = replication
         .replicas()
         .filter(|member| positions.contains_key(&member.instance));
-    vec![Decision::Wait(
-        if context.is_in_maintenance() && vetoed.is_none() {
-            Reason::FailoverSuspended(replication.reason.clone())
-        } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
-            Reason::NoEligiblePrimary
-        } else if draft.instances.keys().eq([&replication.primary]) && replication.replicas().next().is_none()
-        {
-            Reason::OnlyMemberDown(replication.reason.clone())
-        } else {
-            vetoed.unwrap_or(Reason::NoPrimary {
-                cause: replication.reason.clone(),
-                fenced: fenced.count(),
-                required: replication.quorum(roles.acks),
-                doubts: doubts(context, draft),
-            })
-        },
-    )]
+    let last = draft.instances.get(&replication.primary);
+    let offline = last.filter(|last| last.intent() == InstanceIntent::Offline);
+    vec![Decision::Wait(if let Some(last) = offline {
+        Reason::PrimaryOffline(instance_name(last))
+    } else if context.is_in_maintenance() && vetoed.is_none() {
+        Reason::FailoverSuspended(replication.reason.clone())
+    } else if successor.is_none() && !sound_successors(context, draft, roles, &positions).is_empty() {
+        Reason::NoEligiblePrimary
+    } else if draft.instances.keys().eq([&replication.primary]) && replication.replicas().next().is_none() {
+        Reason::OnlyMemberDown(replication.reason.clone())
+    } else {
+        vetoed.unwrap_or(Reason::NoPrimary {
+            cause: replication.reason.clone(),
+            fenced: fenced.count(),
+            required: replication.quorum(roles.acks),
+            doubts: doubts(context, draft),
+        })
+    })]
 }
 
 /// Says why the replicas that are fenced, and show a position, do not suffice.
