@@ -95,11 +95,13 @@ class MariaDbTest(RecipeTest):
             service.settle()
             before = self.count()
             until("the enabled event runs", lambda before=before: self.count() > before + 1)
-            self.assertEqual(self.query(states), "bonus DISABLED tick ENABLED tidy DISABLED 1".split())
+            self.assertEqual(self.query(states), ["bonus", "DISABLED", "tick", "ENABLED", "tidy", "DISABLED", "1"])
 
     def test_tables_that_copies_cannot_keep_consistent_are_refused(self) -> None:
         for engine in ["MyISAM", "Aria", "MEMORY"]:
-            result = run(*self.command(f"create table shop.t (id int) engine = {engine}", None), env=ENVIRONMENT)
+            result = run(
+                *self.command(f"create table shop.t (id int) engine = {engine}", None), env=ENVIRONMENT
+            )
             self.assertIn("NO_ENGINE_SUBSTITUTION", result.stderr)
         # A primary of an earlier version of the recipe accepts them, and its replicas have to follow.
         self.query("set enforce_storage_engine = null; create table shop.t (id int) engine = MyISAM")

@@ -7,7 +7,7 @@ import shutil
 import signal
 import time
 
-from tests.compat.harness import output, until
+from tests.compat.harness import output, send, until
 from tests.integration.databases import PASSWORD
 from tests.integration.recipes.administration import PostgresCase
 from tests.integration.recipes.deployment import Service, await_writes, edit, lost_writes, with_lines
@@ -127,6 +127,24 @@ class FaultsTest(PostgresCase):
         Service(self.deployment, "copy", edit(text, "instances = 3", "instances = 1")).start()
         senders = "select sync_state from pg_stat_replication order by 1"
         until("only its own standbys count", lambda: self.query(senders) == ["async", "quorum", "quorum"])
+
+    def test_acks_do_not_fall_under_a_primary_that_is_down(self) -> None:
+        service = self.start()
+        old, (current, lagging) = service.primary(), service.replicas()
+        send(service.home(lagging), signal.SIGSTOP)
+        # More than the connection to that standby can buffer.
+        self.query("create table filler as select repeat('x', 1000) from generate_series(1, 30000)")
+        await_writes(self.load)
+        service.kill_host(old)
+        service.kill_host(current)
+        send(service.home(lagging), signal.SIGCONT)
+        service.use(self.recipe("roles.acks = 0"))
+        service.apply()
+        until("the failover waits for a quorum", lambda: "of the 2 required" in service.command("topology"))
+        self.deployment.start_stopped()
+        service.settle()
+        self.assert_nothing_lost()
+        self.assertEqual(self.query("show synchronous_standby_names"), [""])
 
     def test_first_password_with_a_line_break_can_be_rotated(self) -> None:
         self.deploy(3)

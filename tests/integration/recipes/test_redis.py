@@ -94,7 +94,10 @@ class RedisTest(ElectedScenarios, RecipeTest):
         self.load.stop()
         old, replicas = service.primary(), service.replicas()
         with contextlib.closing(Redis(old.addresses["redis"])) as client:
-            until("it requires a replica", lambda: client.call("CONFIG", "GET", "min-replicas-to-write")[1] == "1")
+            until(
+                "it requires a replica",
+                lambda: client.call("CONFIG", "GET", "min-replicas-to-write")[1] == "1",
+            )
             for replica in replicas:
                 send(service.home(replica), signal.SIGSTOP)
             client.call("CLIENT", "KILL", "TYPE", "replica")

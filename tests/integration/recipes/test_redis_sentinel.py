@@ -169,7 +169,10 @@ class SentinelTest(RecipeTest):
         service.command("scale", 2, "--component", "redis")
         for sentinel in service.members(component="sentinel"):
             with contextlib.closing(Redis(sentinel.addresses["sentinel"])) as client:
-                until("it is known", lambda c=client: "err" in sum(c.call("SENTINEL", "REPLICAS", "shard-0"), []))
+                until(
+                    "it is known",
+                    lambda c=client: "err" in sum(c.call("SENTINEL", "REPLICAS", "shard-0"), []),
+                )
         service.kill(old)
         until("it has resumed", lambda: service.primary().incarnation > old.incarnation)
         service.settle()
