@@ -9,7 +9,10 @@ SCRIPT = Path(__file__).resolve().parents[2] / "recipes/redis-cluster/majority.s
 
 
 def decide(shards, own, down):
-    """`shards` has the hosts of each primary and its replicas, as in "ab". Nodes are named by shard and host, as in "0a"."""
+    """`shards` has the hosts of each primary and its replicas, as in "ab".
+
+    A node is named by its shard and its host, as in "0a".
+    """
     nodes, hosts = [], []
     for shard, members in enumerate(shards):
         for host in members:

@@ -95,7 +95,9 @@ class MariaDbTest(RecipeTest):
             service.settle()
             before = self.count()
             until("the enabled event runs", lambda before=before: self.count() > before + 1)
-            self.assertEqual(self.query(states), ["bonus", "DISABLED", "tick", "ENABLED", "tidy", "DISABLED", "1"])
+            self.assertEqual(
+                self.query(states), ["bonus", "DISABLED", "tick", "ENABLED", "tidy", "DISABLED", "1"]
+            )
 
     def test_tables_that_copies_cannot_keep_consistent_are_refused(self) -> None:
         for engine in ["MyISAM", "Aria", "MEMORY"]:

@@ -33,7 +33,8 @@ class SlotsTest(PostgresCase):
         self.query("create table orders as select generate_series(1, 100) as id")
         # The changes have to be decoded with catalogs that have been rewritten since.
         self.query("alter table orders add note text; vacuum full pg_attribute")
-        unread = "select count(*) from pg_logical_slot_peek_changes('feed', null, null) where data ~ 'orders: INSERT'"
+        changes = "pg_logical_slot_peek_changes('feed', null, null)"
+        unread = f"select count(*) from {changes} where data ~ 'orders: INSERT'"
         self.update(LOGICAL, "settings.max_connections = 50")
         self.assertEqual(self.query(unread), ["100"])
         self.fail_over()

@@ -171,7 +171,7 @@ class SentinelTest(RecipeTest):
             with contextlib.closing(Redis(sentinel.addresses["sentinel"])) as client:
                 until(
                     "it is known",
-                    lambda c=client: "err" in sum(c.call("SENTINEL", "REPLICAS", "shard-0"), []),
+                    lambda c=client: any("err" in it for it in c.call("SENTINEL", "REPLICAS", "shard-0")),
                 )
         service.kill(old)
         until("it has resumed", lambda: service.primary().incarnation > old.incarnation)
