@@ -58,10 +58,11 @@ fn no_combination_of_changes_loses_a_row() {
     check_seeds(0..300, check);
 }
 
-/// These change `acks` in a failover, in a pause or while a replica lags, or pause a group whose former primary is ahead.
+/// These change `acks` in a failover, in a pause or while a replica lags, pause a group whose former primary is ahead, or
+/// cancel the addition of a shard.
 #[test]
 fn rare_combinations_lose_no_row() {
-    [4_304, 19_124, 20_000, 23_200, 23_831, 40_389]
+    [4_304, 19_124, 20_000, 23_200, 23_831, 32_765, 40_389]
         .into_iter()
         .for_each(check);
 }
