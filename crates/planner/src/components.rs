@@ -210,7 +210,12 @@ impl ComponentPlanner {
             occupancy: &mut self.occupancy,
             gate: permits::gate(all, now_ms, wall_ms),
         };
-        let mut plan = groups.plan_due(&mut self.agenda, &directives, &created);
+        // A rollback's hazards are judged from the committed groups, so they stay as they are until the next pass.
+        let mut plan = if pass.rolls_back() {
+            ServicePlan::default()
+        } else {
+            groups.plan_due(&mut self.agenda, &directives, &created)
+        };
         plan.volumes.extend(volumes.volumes);
         plan.removed_volumes.extend(volumes.removed_volumes);
         volumes.wake_ms.into_iter().for_each(|at_ms| plan.wake(at_ms));

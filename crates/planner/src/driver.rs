@@ -89,6 +89,11 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Whether the step gives the service another desired version.
+    pub(crate) fn rolls_back(&self) -> bool {
+        self.transition.rollback_to != 0
+    }
+
     pub(crate) fn finish(self, hosts: &HostView, mut outcome: Outcome) -> ServicePlan {
         let all = self.snapshot.all;
         let transition = self.transition;

@@ -62,7 +62,7 @@ fn no_combination_of_changes_loses_a_row() {
 /// cancel the addition of a shard.
 #[test]
 fn rare_combinations_lose_no_row() {
-    [4_304, 19_124, 20_000, 23_200, 23_831, 32_765, 40_389]
+    [4_304, 19_124, 20_000, 20_033, 23_200, 23_831, 32_765, 40_389]
         .into_iter()
         .for_each(check);
 }

@@ -166,12 +166,8 @@ fn check(
         .any(|instance| instance.prefetch_version == all.service.version);
     let is_untouched = (is_downloading || failed_validation(all).is_some() || all.awaited_task().is_some())
         && all.instances.iter().all(has_stable_program);
-    let is_safe = if is_cancelled {
-        keeps_shards(spec, stable)
-    } else {
-        keeps_volumes(spec, combined.as_ref().unwrap_or(stable), is_untouched)
-    };
-    if !is_safe {
+    // A cancellation is an operator's command, so only a hazard holds it.
+    if !is_cancelled && !keeps_volumes(spec, combined.as_ref().unwrap_or(stable), is_untouched) {
         return Err(HoldCause::Data);
     }
     let target = Target {
@@ -189,15 +185,6 @@ fn check(
         return Err(HoldCause::Entities);
     }
     Ok(())
-}
-
-/// Whether `good` has every shard of `failed` that has volumes. The hazards do not cover a new shard, because the step that
-/// rolls back can also be the one that starts it.
-fn keeps_shards(failed: &Spec, good: &Spec) -> bool {
-    failed.components.iter().all(|component| {
-        let shards = good.component(&component.name).map_or(0, |old| old.shards);
-        shards >= component.shards || component.spec.volume.is_none()
-    })
 }
 
 /// Whether the change from `failed` to `good` abandons no volume, and starts an older program on newer data only if the

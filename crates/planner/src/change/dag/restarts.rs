@@ -120,7 +120,8 @@ impl Dag {
     ) {
         let waves = component.waves;
         let sizes = shard.group.and_then(|group| component.sizes.get(&group.id));
-        let mut online_replicas: Vec<u32> = Vec::new();
+        // With whether each is only reloaded, which holds up no restart.
+        let mut online_replicas: Vec<(u32, bool)> = Vec::new();
         let wave = index as u32 + 1;
         let is_demoting = shard.is_demoting();
         let all_wait = (is_gated || shard.keeps_order || shard.waits_as_a_whole()) && !shard.is_exempt;
@@ -150,7 +151,10 @@ impl Dag {
                 after.extend(sizes.into_iter().flatten());
             }
             if member.is_primary && (member.is_ready() || is_demoting) && !member.has_started() {
-                after.extend(&online_replicas);
+                let awaited = online_replicas
+                    .iter()
+                    .filter(|(_, is_reload)| reloads || !is_reload);
+                after.extend(awaited.map(|(id, _)| id));
                 if !reloads && (is_demoting || switches_over) {
                     // An operator may have requested one before its time.
                     let is_running = is_demoting && self.are_done(&after);
@@ -174,7 +178,8 @@ impl Dag {
             );
             let id = self.push(PlanStep { wave, ..step }, &after);
             steps.push(id);
-            online_replicas.extend((member.instance.intent() == InstanceIntent::Same).then_some(id));
+            online_replicas
+                .extend((member.instance.intent() == InstanceIntent::Same).then_some((id, reloads)));
         }
     }
 }

@@ -78,6 +78,29 @@ fn a_cancellation_takes_back_an_update_that_has_added_a_member() {
 }
 
 #[test]
+fn a_cancellation_takes_back_a_new_shard_at_every_step() {
+    let hooks = [hook::SHARD_ADD, hook::SHARD_REMOVE];
+    for steps in 0.. {
+        let mut world = World::running(&[database(2, 1, &hooks)]);
+        let mut grown = database(2, 1, &hooks);
+        grown.shards = 2;
+        world.apply(&[grown]);
+        world.until(|world| world.records.service.status.rollout.is_some());
+        let last = world.steps + steps;
+        world.until(|world| world.steps >= last || world.records.service.status.rollout.is_none());
+        let Some(rollout) = &world.records.service.status.rollout else {
+            assert!(steps > 3);
+            return;
+        };
+        let operation = rollout.operation;
+        world.commit(Change::Cancel(Cancel { operation }));
+        world.until(|world| world.records.service.version == 1);
+        world.settle();
+        assert_eq!(world.records.groups.len(), 1, "after {steps} steps");
+    }
+}
+
+#[test]
 fn a_volume_is_not_attached_to_a_group_that_is_electing_its_primary() {
     let mut world = World::running(&[database(3, 1, &[])]);
     let [primary, replaced, other] = world.members();
