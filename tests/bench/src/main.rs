@@ -68,7 +68,7 @@ pub struct Options {
     /// logged.
     #[arg(long, value_name = "PROGRAM")]
     beside: Vec<PathBuf>,
-    /// The binary of a release, for `release`.
+    /// The binary of a release, for `release` and `scale-release`.
     #[arg(long, value_name = "PROGRAM")]
     released: Option<PathBuf>,
     /// The s3s-fs binary, used as the S3 server for snapshots.
@@ -211,6 +211,8 @@ enum Part {
     Encryption,
     /// The cost of events in the service of `fleet`, and in one that is ten times as large.
     Scale,
+    /// Failovers, updates and events in one shard and in the larger service of `scale`, compared with the --released binary.
+    ScaleRelease,
     /// Planning, rollout and admission in a service of --shards shards over ten sites.
     Fleet,
     /// Calls, memory use and failover of entities, compared with a service on etcd, Ray and Temporal.
@@ -329,6 +331,7 @@ impl Part {
             Part::Backups => measure::stateful::run_backups(options).await,
             Part::Encryption => measure::stateful::run_encryption(options).await,
             Part::Scale => measure::services::scale::run(options).await,
+            Part::ScaleRelease => measure::services::against_release::run(options).await,
             Part::Fleet => measure::services::fleet::run(options).await,
             Part::Entities => measure::entities::run(options).await,
             Part::Console => measure::console::run(options).await,

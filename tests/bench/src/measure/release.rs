@@ -56,7 +56,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Section> {
 }
 
 /// `rounds` holds this build's results and then the release's.
-fn compare(measure: &str, unit: &'static str, rounds: &[Vec<f64>]) -> [Row; 3] {
+pub(super) fn compare(measure: &str, unit: &'static str, rounds: &[Vec<f64>]) -> [Row; 3] {
     let ratio = median(rounds[0].clone()) / median(rounds[1].clone());
     [
         medians(measure, unit, &rounds[0], &[]),

@@ -1,6 +1,7 @@
 //! Service orchestration: how fast all services are reconciled when a controller dies, and how fast a new
 //! service becomes ready. The submodules measure endpoint updates, the load balancer and large services.
 
+pub mod against_release;
 pub mod all_services;
 mod applies;
 pub mod balancer;

@@ -2,6 +2,7 @@
 //! on an eviction.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -21,12 +22,12 @@ use super::shards::{INSTANCES, component_spec};
 use super::{NAMESPACE, PARTITIONS};
 use crate::measure::{SETUP_TIMEOUT, largest, median, wait_until};
 use crate::report::{Row, Section, medians, row};
-use crate::system::{Kind, System};
+use crate::system::{NODES, Setup, System};
 use crate::{Options, process, progress};
 
 pub(super) const SERVICE: &str = "fleet";
 const HOSTS: u64 = 100;
-const SITES: u64 = 10;
+pub(super) const SITES: u64 = 10;
 /// The share of all instances that may be unavailable.
 const TOTAL_PERCENT: u32 = 5;
 /// The share of a site's instances that may be unavailable.
@@ -100,18 +101,26 @@ fn site_name(number: u64) -> String {
 impl Fleet {
     /// Starts a cluster, and returns once all instances of the service are ready.
     pub async fn create(options: &Options) -> anyhow::Result<Fleet> {
-        let fleet = Fleet::start(options, options.shards, HOSTS).await?;
+        let fleet = Fleet::start(options, None, options.shards, HOSTS).await?;
         fleet.place().await?;
         Ok(fleet)
     }
 
-    /// Starts a cluster and its hosts, without the service.
-    pub(super) async fn start(options: &Options, shards: u32, hosts: u64) -> anyhow::Result<Fleet> {
+    /// Starts a cluster and its hosts, without the service. It runs `program`, or else the build under test.
+    pub(super) async fn start(
+        options: &Options,
+        program: Option<PathBuf>,
+        shards: u32,
+        hosts: u64,
+    ) -> anyhow::Result<Fleet> {
         progress(format!(
             "fleet: {shards} shards of {INSTANCES} instances on {hosts} hosts"
         ));
-        let partitions = PARTITIONS;
-        let system = System::start(options, Kind::Holdfast { partitions }).await?;
+        let setup = Setup {
+            program,
+            ..Setup::new(NODES, PARTITIONS)
+        };
+        let system = System::start_holdfast(options, &setup).await?;
         let mut channels = Vec::new();
         for endpoint in &system.endpoints {
             channels.push(
@@ -187,7 +196,7 @@ impl Fleet {
         self.system.stop().await
     }
 
-    async fn apply(&self, version: u64) -> anyhow::Result<()> {
+    pub(super) async fn apply(&self, version: u64) -> anyhow::Result<()> {
         let request = v1::ApplyServiceRequest {
             namespace: NAMESPACE.to_owned(),
             name: SERVICE.to_owned(),
@@ -200,7 +209,7 @@ impl Fleet {
 
     /// Waits until all instances are ready, `version` is the last good one, and no plan is open. It asks the
     /// controllers only while all instances are ready, so as not to add to their load.
-    async fn wait_until_good(&self, version: u64, timeout: Duration) -> anyhow::Result<()> {
+    pub(super) async fn wait_until_good(&self, version: u64, timeout: Duration) -> anyhow::Result<()> {
         let mut reported = Instant::now();
         let check = async || {
             let ready = self.hosts.ready();

@@ -16,8 +16,8 @@ use crate::report::{Row, Section, medians, row};
 use crate::{Options, progress};
 
 /// How much larger the second fleet is.
-const FACTOR: u32 = 10;
-const INSTANCES_PER_HOST: u32 = 20;
+pub(super) const FACTOR: u32 = 10;
+pub(super) const INSTANCES_PER_HOST: u32 = 20;
 /// Events of each kind whose CPU time is measured, each in another shard.
 const EVENTS: usize = 400;
 const EVENTS_PER_SECOND: u32 = 40;
@@ -42,16 +42,16 @@ struct Results {
 }
 
 #[derive(Clone, Copy)]
-enum Event {
+pub(super) enum Event {
     Failure,
     Failover,
     Admission,
 }
 
 impl Event {
-    const ALL: [Event; 3] = [Event::Failure, Event::Failover, Event::Admission];
+    pub(super) const ALL: [Event; 3] = [Event::Failure, Event::Failover, Event::Admission];
 
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Event::Failure => "a replica's failure",
             Event::Failover => "a failover",
@@ -125,7 +125,13 @@ impl Results {
 
 async fn measure(options: &Options, shards: u32) -> anyhow::Result<Results> {
     let instances = shards * INSTANCES;
-    let fleet = Fleet::start(options, shards, instances.div_ceil(INSTANCES_PER_HOST).into()).await?;
+    let fleet = Fleet::start(
+        options,
+        None,
+        shards,
+        instances.div_ceil(INSTANCES_PER_HOST).into(),
+    )
+    .await?;
     let client = Client::new(&fleet.system.endpoints, holdfast_client::Options::default())?;
     let single_failovers_ms = time_failovers_of_one_shard(options, &client, &fleet.hosts).await?;
     let placed_s = fleet.place().await?.as_secs_f64();
@@ -182,7 +188,11 @@ async fn cpu_rates(fleet: &Fleet) -> anyhow::Result<Vec<f64>> {
         .collect())
 }
 
-async fn cpu_ms_per_event(fleet: &Fleet, endpoints: &mut Subscriber, event: Event) -> anyhow::Result<f64> {
+pub(super) async fn cpu_ms_per_event(
+    fleet: &Fleet,
+    endpoints: &mut Subscriber,
+    event: Event,
+) -> anyhow::Result<f64> {
     let mut victims = endpoints.one_per_shard(matches!(event, Event::Failover));
     victims.shuffle(&mut rand::rng());
     victims.truncate(EVENTS);
