@@ -4,8 +4,10 @@ use std::path::PathBuf;
 
 use proto::v1::Launch;
 
+use crate::command_runner::duration_or;
 use crate::config::Config;
 use crate::expand::expand_value;
+use crate::group::lag::DEFAULT_MAX_LAG;
 use crate::group::topology::Topology;
 use crate::service::{Instance, Service};
 use crate::start::StartId;
@@ -97,7 +99,7 @@ impl HostEnvironment {
 /// | `HOLDFAST_DEVICES_KIND` | the indices of the instance's devices, separated by commas |
 /// | `CUDA_VISIBLE_DEVICES` | the same for the kind `gpu`, on a host that declares it, with `CUDA_DEVICE_ORDER` |
 /// | `HOLDFAST_TERM`, `HOLDFAST_FILES`, `HOLDFAST_TOPOLOGY` | in a group, with [`Topology::variables`] |
-/// | `HOLDFAST_ACKS`, `HOLDFAST_FAILOVER_AFTER_MS` | in a group with roles |
+/// | `HOLDFAST_ACKS`, `HOLDFAST_FAILOVER_AFTER_MS`, `HOLDFAST_MAX_LAG_MS` | in a group with roles |
 /// | `HOLDFAST_SPOOL` | in a group with an archive |
 /// | `HOLDFAST_DATA_VERSION`, `HOLDFAST_TARGET_DATA_VERSION` | the group's data version and its component's, if known |
 /// | `HOLDFAST_ENDPOINTS` | with a port `entities`: the agent's controllers |
@@ -140,6 +142,8 @@ pub fn environment(
         if let Some(roles) = &group.roles {
             set("HOLDFAST_ACKS", roles.acks.to_string());
             set("HOLDFAST_FAILOVER_AFTER_MS", roles.failover_after_ms.to_string());
+            let max_lag = duration_or(roles.max_lag_ms, DEFAULT_MAX_LAG);
+            set("HOLDFAST_MAX_LAG_MS", max_lag.as_millis().to_string());
         }
         if group.data_version != 0 {
             set("HOLDFAST_DATA_VERSION", group.data_version.to_string());

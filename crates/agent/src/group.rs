@@ -17,6 +17,7 @@
 mod archiver;
 pub mod files;
 pub mod hooks;
+pub mod lag;
 mod metrics;
 mod probe_output;
 mod publisher;

@@ -259,7 +259,7 @@ pub struct Apply {
     /// did not store.
     #[prost(string, tag = "4")]
     pub principal: String,
-    /// Names the secrets' versions if the leader is rotating them. No caller would see a refusal, so it is
+    /// Names the secrets' versions, or the recipe, if the leader applies them by itself. No caller would see a refusal, so it is
     /// recorded in [`super::Service::rotation_error`] instead.
     #[prost(string, tag = "5")]
     pub rotation: String,

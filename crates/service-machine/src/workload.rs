@@ -253,6 +253,9 @@ pub struct Roles {
     /// Whether a replica that was fenced and restarted reports the position that it had.
     #[prost(bool, tag = "8")]
     pub position_survives_restart: bool,
+    /// How far a ready replica may be behind its primary, in milliseconds. 0 leaves it to the agent's default.
+    #[prost(uint64, tag = "9")]
+    pub max_lag_ms: u64,
 }
 
 /// The preference for some instances as the primary.

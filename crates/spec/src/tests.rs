@@ -75,7 +75,7 @@ fn reference_examples_have_every_field() {
     // file that exists. `gate` would hold updates without traffic, and recipes set `origin`. A cluster below version 14
     // refuses `max_backlog` and `request_retention`, and one below 15 `before_update`, `certificate`, `container`,
     // `data_version`, `drill_every`, `host_names`, `position_survives_restart`, `quota` and `task`, so they are in comments
-    // too, as is `fixed_shards`. `generate_secrets` is not part of a specification.
+    // too, as are `fixed_shards` and `max_lag`. `generate_secrets` is not part of a specification.
     assert_eq!(
         omitted,
         [
@@ -91,6 +91,7 @@ fn reference_examples_have_every_field() {
             "generate_secrets",
             "host_names",
             "max_backlog",
+            "max_lag",
             "origin",
             "position_survives_restart",
             "quota",

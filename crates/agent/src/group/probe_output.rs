@@ -28,6 +28,8 @@ pub struct ProbeOutput {
     pub epoch: u64,
     /// How much of the log a replica has applied.
     pub applied: Option<u64>,
+    /// A position that a replica's primary has recently had, or 0.
+    pub upstream_position: u64,
     /// Whether a setting takes effect only with a restart.
     pub restart: bool,
     /// Whether the server is alive, but refuses connections.
@@ -77,6 +79,7 @@ impl ProbeOutput {
             ("empty", value) => self.empty = bool::from_str(value).ok()?,
             ("epoch", value) => self.epoch = u64::from_str(value).ok()?,
             ("applied", value) => self.applied = Some(u64::from_str(value).ok()?),
+            ("upstream_position", value) => self.upstream_position = u64::from_str(value).ok()?,
             ("restart", value) => self.restart = bool::from_str(value).ok()?,
             ("refusing", value) => self.refusing = bool::from_str(value).ok()?,
             ("unarchived", value) => self.unarchived = u32::from_str(value).ok()?,
@@ -100,7 +103,7 @@ mod tests {
     #[test]
     fn all_keys_are_parsed() {
         let output = b"role=replica upstream=a:1\r\nposition=7 linked=false empty=true epoch=3\n\
-            applied=5 restart=true refusing=true unarchived=2 broken=true data_version=15";
+            applied=5 upstream_position=9 restart=true refusing=true unarchived=2 broken=true data_version=15";
         let expected = ProbeOutput {
             role: REPLICA,
             upstream: Some("a:1".into()),
@@ -109,6 +112,7 @@ mod tests {
             empty: true,
             epoch: 3,
             applied: Some(5),
+            upstream_position: 9,
             restart: true,
             refusing: true,
             unarchived: 2,

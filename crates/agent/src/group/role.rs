@@ -16,6 +16,7 @@ use std::time::Duration;
 use proto::v1::{RoleAction, RoleStatus, Roles};
 use tokio::time::Instant;
 
+use super::lag::{DEFAULT_MAX_LAG, LagTracker};
 use super::probe_output::{NONE, PRIMARY, ProbeOutput, REPLICA};
 use super::topology::Peer;
 use super::{GroupInput, backoff};
@@ -34,8 +35,6 @@ const HOOK_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration
 /// Bounds of the backoff before `follow` runs again for a follower that stays unlinked. It may be copying
 /// data.
 const RELINK_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(120));
-/// How long a replica may have something to apply without applying anything.
-const STALL_AFTER: Duration = Duration::from_secs(10);
 /// Number of runs after which a probe that still disagrees is reported as an error.
 const QUIET_ATTEMPTS: u32 = 3;
 /// How long probes may fail without being reported as an error, until the member has first been a primary or a
@@ -132,8 +131,8 @@ pub struct RoleTracker {
     unlinked_since: Option<Instant>,
     /// Number of times that `follow` was repeated since the follower was last linked.
     relinks: u32,
-    /// What a replica that is behind has applied, and since when.
-    behind: Option<(u64, Instant)>,
+    max_lag: Duration,
+    lag: LagTracker,
     /// The last output with a role.
     output: ProbeOutput,
     /// Whether no probe has found a primary or a replica yet.
@@ -164,7 +163,8 @@ impl RoleTracker {
             probe_timeout: Duration::ZERO,
             unlinked_since: None,
             relinks: 0,
-            behind: None,
+            max_lag: DEFAULT_MAX_LAG,
+            lag: LagTracker::default(),
             output: ProbeOutput::default(),
             is_starting: true,
             status: None,
@@ -184,6 +184,7 @@ impl RoleTracker {
         self.period = duration_or(roles.period_ms, DEFAULT_PERIOD);
         self.probe_timeout = Duration::from_millis(roles.timeout_ms);
         self.failover_after = duration_or(roles.failover_after_ms, DEFAULT_FAILOVER_AFTER);
+        self.max_lag = duration_or(roles.max_lag_ms, DEFAULT_MAX_LAG);
         if (&goal, round) != (&self.goal, self.round) {
             self.round = round;
             self.fast_since = None;
@@ -384,11 +385,6 @@ impl RoleTracker {
         } else {
             RoleAction::RoleObserve
         };
-        let applied = output
-            .applied
-            .filter(|applied| output.role == REPLICA && *applied < output.position);
-        let unchanged = self.behind.filter(|(before, _)| Some(*before) == applied);
-        self.behind = unchanged.or(applied.map(|applied| (applied, ticket.started)));
         self.status_goal = ticket.goal.clone();
         self.status = Some(RoleStatus {
             role: output.role.to_owned(),
@@ -400,9 +396,7 @@ impl RoleTracker {
             empty: output.empty,
             epoch: output.epoch,
             applied: output.applied,
-            stalled: self
-                .behind
-                .is_some_and(|(_, since)| ticket.started >= since + STALL_AFTER),
+            stalled: self.lag.record(output, self.max_lag, ticket.started),
             refusing: output.refusing,
             broken: output.broken,
             data_version: output.data_version,

@@ -289,7 +289,7 @@ fn replica_fault(role: &ObservedRole) -> Option<&'static str> {
     if !role.linked {
         Some("not connected to the primary")
     } else if role.stalled {
-        Some("it has stopped applying the log")
+        Some("it has stopped applying the log, or is too far behind")
     } else {
         role.refusing.then_some("refusing connections")
     }

@@ -266,6 +266,11 @@ impl Spec {
             "roles.failover_after",
             text,
         );
+        errors.require(
+            !(1..1000).contains(&roles.max_lag_ms),
+            "roles.max_lag",
+            "must be at least 1s",
+        );
         self.validate_priorities(roles, errors);
         let text = "instances with roles are updated in place, replicas first";
         errors.require(self.update.max_surge == 0, "update.max_surge", text);

@@ -126,6 +126,7 @@ impl From<Roles> for v1::Roles {
             period_ms: ms(roles.period),
             timeout_ms: ms(roles.timeout),
             failover_after_ms: ms(roles.failover_after),
+            max_lag_ms: ms(roles.max_lag),
             position_survives_restart: roles.position_survives_restart.unwrap_or_default(),
             priorities: roles
                 .priorities
@@ -150,6 +151,7 @@ impl From<v1::Roles> for Roles {
             period: time(roles.period_ms),
             timeout: time(roles.timeout_ms),
             failover_after: time(roles.failover_after_ms),
+            max_lag: time(roles.max_lag_ms),
             position_survives_restart: some(roles.position_survives_restart),
             priorities: some(
                 roles

@@ -35,6 +35,8 @@ pub struct Roles {
     pub timeout: Option<Millis>,
     #[serde(deserialize_with = "non_zero")]
     pub failover_after: Option<Millis>,
+    #[serde(deserialize_with = "non_zero")]
+    pub max_lag: Option<Millis>,
     pub priorities: Option<Vec<Priority>>,
     pub position_survives_restart: Option<bool>,
 }

@@ -4,6 +4,7 @@ use proto::v1::Election;
 use proto::v1::RoleAction::{RoleFence, RoleFollow, RoleObserve, RolePromote, RoleWatch};
 
 use super::*;
+use crate::group::lag::STALL_AFTER;
 use crate::group::probe_output::parse;
 use crate::group::topology::tests::topology;
 

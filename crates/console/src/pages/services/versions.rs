@@ -52,7 +52,7 @@ const PUBLIC_FIELDS: [(&str, &str); 22] = [
     ("overrides.", "resources.memory labels.*"),
     (
         "roles.",
-        "election period timeout failover_after priorities.ordinals priorities.site priorities.priority",
+        "election period timeout failover_after max_lag priorities.ordinals priorities.site priorities.priority",
     ),
     (
         "kubernetes.",
