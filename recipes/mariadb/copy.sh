@@ -43,14 +43,13 @@ send_copy() {
 }
 
 # A backup waits for all commits, and on a primary without a replica those wait for the receiver. Their clients are disconnected,
-# and so see no success. The session that waits does so for a whole group commit, so it goes last.
+# and so see no success.
 release_waiting_commits() {
-    waits="state like 'Waiting for semi-sync ACK%'"
-    [ "$(sql "select exists (select 1 from information_schema.processlist where $waits)
+    [ "$(sql "select exists (select 1 from information_schema.processlist where $AWAITS_REPLICA)
         and exists (select 1 from information_schema.processlist where info like 'BACKUP STAGE BLOCK%')
         and (select variable_value from information_schema.global_status where variable_name = 'rpl_semi_sync_master_clients') = 0")" = 1 ] ||
         return 0
-    disconnect "$IS_CLIENT and not ifnull($waits, 0)" && disconnect "$waits"
+    disconnect "($IS_CLIENT) or $AWAITS_REPLICA"
 }
 
 send_piece() {

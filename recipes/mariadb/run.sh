@@ -6,6 +6,7 @@
 #   started       exists once the running server has accepted a connection
 #   leading       exists while the member is the primary
 #   incomplete    exists while the data is being replaced, with the position that the member had received
+#   upstream      the primary that the member follows; `upstream_position` has a recent position of it (watch.sh)
 #   password      the administrator's password, as the primary accepts it; a new one reaches the replicas first
 #   hook_password the password of the account with which hooks reach a server that has no free connection
 #   settings.cnf  the last settings that were valid; `started.cnf` has those of the running server
@@ -30,6 +31,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/copy.sh"
 # shellcheck source=recipes/mariadb/events.sh
 . "$HOLDFAST_FILES/events.sh"
+# shellcheck source=recipes/mariadb/watch.sh
+. "$HOLDFAST_FILES/watch.sh"
 # shellcheck source=recipes/postgres/stream.sh
 . "$HOLDFAST_FILES/stream.sh"
 
@@ -45,6 +48,7 @@ LOCAL_DOMAIN=$((FIRST_LOCAL_DOMAIN + SERVER_ID))
 # The variable is 0 or 1 before MariaDB 12, and a name since.
 IS_READ_ONLY="concat(@@read_only) not in ('0', 'OFF')"
 HOOK_USER='holdfast hooks'
+AWAITS_REPLICA="state like 'Waiting for semi-sync ACK%'"
 IS_CLIENT="host <> 'localhost' and user <> '$HOOK_USER'"
 # No global default may fail, block or mislead the recipe's statements, or log the passwords in them.
 SESSION="set sql_mode = '', max_statement_time = 0, lock_wait_timeout = 86400, autocommit = 1, sql_safe_updates = 0,
@@ -137,8 +141,9 @@ requires_tls() {
 # A restore replaces the server's files, so the server cannot be the instance's main process.
 start() {
     trap 'stop_server; wait "$server" && archive_logs all; exit' TERM INT
-    rm -f leading
+    rm -f leading upstream upstream_position
     keep_recording_events &
+    keep_watching &
     keep_archiving &
     keep_sending_copies &
     while :; do
@@ -242,6 +247,7 @@ server_state() {
             printf "position=%.0f\n", received
         }'
     [ -e member ] || echo empty=true
+    [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
     [ "$(cat settings.cnf)" = "$(cat started.cnf)" ] || echo restart=true
 }
 
@@ -301,10 +307,11 @@ renew_replication_password() {
 }
 
 # Ends the sessions that meet a condition. KILL closes the connection first, so a commit that waits for a replica reports no success.
+# One session waits for a whole group of commits, and releases the others when it ends, so it is the last.
 disconnect() {
     statements=$(sql "select concat('kill ', id, ';') from information_schema.processlist
-        where id <> connection_id() and command not like 'Binlog%' and command <> 'Daemon' and user <> 'system user' and ($1)") ||
-        return
+        where id <> connection_id() and command not like 'Binlog%' and command <> 'Daemon' and user <> 'system user' and ($1)
+        order by coalesce($AWAITS_REPLICA, 0)") || return
     [ -z "$statements" ] || printf '%s\n' "$statements" | client --force 2>/dev/null || true
 }
 
@@ -389,7 +396,7 @@ fence() {
         sql 'start slave sql_thread'
     done
     sql 'stop slave; reset slave all'
-    rm -f applying
+    rm -f applying upstream upstream_position
 }
 
 promote() {
@@ -422,6 +429,7 @@ attach() {
         sleep 0.02
     done
     record_term
+    echo "$PRIMARY_HOST $PRIMARY_PORT $PRIMARY_CA" >upstream
     # Before version 4 of this recipe, a primary did not list its events.
     recording_statements | on_primary >/dev/null || true
 }

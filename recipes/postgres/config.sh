@@ -161,6 +161,7 @@ set_upstream() {
         rm -f fenced_at
     fi
     printf %s "$1" >upstream
+    rm -f upstream_position
     configure
 }
 
@@ -228,10 +229,7 @@ reconfigure() {
     check_certificate
     accept_config
     configure
+    [ ! -d pgdata ] || [ -e pgdata/standby.signal ] || [ "$(server_state)" != accepting ] || create_accounts
     follow_or_leave_source
-    if [ -d pgdata ] && [ ! -e pgdata/standby.signal ] && [ "$(server_state)" = accepting ]; then
-        create_accounts
-        # A rollback is not validated.
-        [ -z "$PARAMETER_SOURCE" ] || fail "it was cut over and cannot follow a source again; remove \`source\`"
-    fi
+    [ ! -e promoted ] || [ ! -e pgdata/holdfast_new ] || create_accounts
 }

@@ -12,7 +12,7 @@ bootstrap() {
         [ "$(cat pgdata.new/PG_VERSION)" = "$(major_version)" ] ||
             fail "the source is PostgreSQL $(cat pgdata.new/PG_VERSION), but the programs are of $(major_version)"
         : >pgdata.new/postgresql.auto.conf
-        touch pgdata.new/holdfast_following
+        echo "$PARAMETER_SOURCE" >pgdata.new/holdfast_following
     else
         [ "$(major_version)" = "${HOLDFAST_TARGET_DATA_VERSION:-$(major_version)}" ] ||
             fail "PostgreSQL $HOLDFAST_TARGET_DATA_VERSION is not installed, or not in \`bin\`"
@@ -51,6 +51,7 @@ follow() {
     oldest=$(printf '%s\n' "$facts" | sed -n '1s/.*|//p')
     if [ -e incomplete ] || [ ! -d pgdata ]; then copy "$(cat incomplete 2>/dev/null)"; return; fi
     [ "$data_major" = "${HOLDFAST_DATA_VERSION:-$data_major}" ] || { copy keep; return; }
+    learn_source "$PRIMARY"
     [ "$(cat upstream)" != "$PRIMARY" ] || [ -z "$(streamed_position "$PRIMARY")" ] || return 0
     fence
     [ "${facts%%|*}" = "$(control 'Database system identifier')" ] || { copy keep; return; }

@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# The role probe, the hooks that change a member's role without replacing its data, and the adoption of a running server.
+# The role probe, and the hooks that change a member's role without replacing its data.
 
 probe() {
     [ ! -e incomplete ] || fail "being rewound or copied"
@@ -12,10 +12,11 @@ probe() {
         ! needs_other_limits "$state" || state="$state restart=true"
         case $state in *" paused"*) state=${state%% paused*}${state#* paused} ;; esac
         echo "$state" "data_version=${data_major:-0}" "$(unarchived)"
+        [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
         return
     fi
     # A promotion can include a restart. The controllers give it the hook's timeout.
-    [ ! -e promoting ] || { echo refusing=true; return; }
+    if [ -e promoting ] || [ -e demoting ]; then echo refusing=true && return; fi
     case $(server_state) in
         accepting) echo refusing=true ;;
         rejecting) probe_without_sql ;;
@@ -120,7 +121,7 @@ has_role() { (probe) 2>/dev/null | grep -q "role=$1"; }
 
 # A primary cannot become a standby without a restart. Its shutdown sends the standbys all of its WAL.
 fence() {
-    rm -f lowering loading_slots promoting leading upgrading
+    rm -f lowering loading_slots promoting demoting leading upgrading
     [ -d config ] || return 0
     set_upstream ""
     [ ! -e incomplete ] || fail "its data is incomplete until it follows a primary"
@@ -183,7 +184,7 @@ await_poolers() {
 promote() {
     finish_upgrade
     if [ ! -d pgdata ] || [ -e incomplete ]; then fail "it has no data"; fi
-    [ -n "$PARAMETER_SOURCE" ] || rm -f pgdata/holdfast_following
+    leave_source_unless_writable
     if [ -e pgdata/holdfast_following ]; then
         lead
         return
@@ -234,45 +235,4 @@ member_leave() {
         sleep 0.1
     done
     return 1
-}
-
-# While pgdata/holdfast_following exists, the group's primary is a standby of the source, and the others are standbys of it.
-source_address() { echo "host=$(echo "${PARAMETER_SOURCE%:*}" | tr -d '[]') port=${PARAMETER_SOURCE##*:}"; }
-
-source_slot() { printf holdfast_%.50s "$(printf %s "${HOLDFAST_NAMESPACE}_$HOLDFAST_SERVICE" | tr '[:upper:].-' '[:lower:]__')"; }
-
-lead() {
-    touch leading
-    adopt_password "$(source_address)"
-    set_upstream "$(source_address)"
-    # The group serves reads while its source is down.
-    query "$(source_address)" "$(slot_statements "$(source_slot)")" >/dev/null || true
-    sql "select 1" >/dev/null || [ "$(server_state)" != down ]
-}
-
-follow_or_leave_source() {
-    [ -n "$PARAMETER_SOURCE" ] || rm -f pgdata/holdfast_following
-    [ -e leading ] || return 0
-    if [ -e pgdata/holdfast_following ]; then
-        lead
-    else
-        # The standbys fetch the new history as soon as it exists, so it gets no comment.
-        touch pgdata/holdfast_new
-        end_recovery
-    fi
-}
-
-# A cutover loses nothing if the last record from the source is its shutdown checkpoint.
-validate_source() {
-    if [ ! -e pgdata/holdfast_following ]; then
-        [ -z "$PARAMETER_SOURCE" ] || fail "only a new service can follow a source"
-    elif [ -z "$PARAMETER_SOURCE" ] && [ "$PARAMETER_ABANDON_SOURCE" != true ]; then
-        sql checkpoint
-        has_stopped=$(sql "
-            select redo_lsn = checkpoint_lsn and not exists (select from pg_stat_wal_receiver where status = 'streaming')
-                and greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - checkpoint_lsn < 200
-            from pg_control_checkpoint()")
-        [ "$has_stopped" = t ] ||
-            fail "the source's shutdown has not arrived; stop it with \`pg_ctl stop\` first, or set \`abandon_source\`"
-    fi
 }

@@ -6,11 +6,13 @@
 #   config      the last configuration that was valid
 #   limits      the limits that the server was started with (config.sh)
 #   upstream    the server to replicate from; empty while fenced
+#   upstream_position  a recent position of that server
 #   streamed    exists once the running server has had an upstream
 #   unbound     exists while the primary may lack a certificate of the user's (server.sh)
 #   fenced_at   the position of a fenced server that accepts no connections
 #   promoted    exists from the request for a promotion until the next start as a standby
 #   promoting   exists from the start of a promotion until the new timeline's history is complete
+#   demoting    exists while the primary restarts in order to follow a source (source.sh)
 #   lowering    asks for a start with the configured limits, which only a promotion may follow
 #   led         exists from a promotion until the member has dropped its logical slots
 #   leading     exists while the member is the primary of a group that follows a source
@@ -33,6 +35,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/accounts.sh"
 # shellcheck source=recipes/postgres/roles.sh
 . "$HOLDFAST_FILES/roles.sh"
+# shellcheck source=recipes/postgres/source.sh
+. "$HOLDFAST_FILES/source.sh"
 # shellcheck source=recipes/postgres/logical.sh
 . "$HOLDFAST_FILES/logical.sh"
 # shellcheck source=recipes/postgres/copy.sh

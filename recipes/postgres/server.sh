@@ -109,7 +109,7 @@ supervise() {
     trap '' HUP # inherited, so that a reload does not kill a server that is just starting
     command -v postgres >/dev/null || fail "PostgreSQL is not installed, or not in \`bin\`"
     # The agent has ended all earlier processes, and others may have their IDs by now.
-    rm -f server.pid pgdata/postmaster.pid .s.PGSQL.* lowering loading_slots promoting leading upgrading
+    rm -f server.pid pgdata/postmaster.pid .s.PGSQL.* lowering loading_slots promoting demoting leading upgrading
     # A kubelet gives the Pod's `fsGroup` access to the whole volume, and libpq ignores such a password file.
     chmod go= pgpass password 2>/dev/null || true
     certificate_sum >certificate_checked
@@ -119,6 +119,7 @@ supervise() {
     carry_altered_settings
     accept_config || [ -d config ] || until [ -d config ]; do sleep 1; done
     keep_up &
+    keep_ending_stuck_commits &
     while :; do
         until install_upgrade && [ -d pgdata ] && [ ! -e upgrading ] && { [ ! -e incomplete ] || [ -s upstream ]; }; do
             sleep 0.1
@@ -191,8 +192,30 @@ upkeep() {
         if [ -e leading ]; then adopt_password "$(cat upstream)"; else create_accounts && analyze_after_upgrade; fi
     elif [ -s upstream ]; then
         adopt_password "$(cat upstream)"
+        learn_source "$(cat upstream)"
+        note_upstream_position
         mirror_slots
     fi
+}
+
+note_upstream_position() {
+    query "$(cat upstream)" "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end - '0/0'" \
+        >upstream_position.new 2>/dev/null || true
+    mv upstream_position.new upstream_position
+}
+
+# A client that cancels a commit while it waits for a standby gets a success, although a failover can lose it. Ending its
+# session first gives it an error instead. A transaction has waited if two samples in a row show it.
+keep_ending_stuck_commits() {
+    waiting=
+    while sleep 1; do
+        read -r acks <"$HOLDFAST_FILES/acks"
+        if [ ! -e promoted ] || [ "$acks" = 0 ]; then continue; fi
+        waiting=$(sql "select string_agg(backend_xid::text, ' ') from pg_stat_activity
+            where wait_event = 'SyncRep' and backend_type = 'client backend' and case
+                when backend_xid::text = any (string_to_array('$waiting', ' ')) and query_start < now() - interval '2 s'
+                then not pg_terminate_backend(pid) else true end" 2>/dev/null) || waiting=
+    done
 }
 
 # A member that has run without a certificate of the user's requires channel binding once its primary has offered that.

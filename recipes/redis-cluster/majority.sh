@@ -16,6 +16,7 @@ DOWN_FLAGS='(^|,)(fail[?]?|noaddr|handshake)(,|$)'
 watch_majority() {
     seconds=0
     while sleep 1 && kill -0 $$ 2>/dev/null; do
+        use_password
         case $(redis cluster nodes 2>/dev/null) in
             *fail*) verdict=$(judge_majority) || verdict= ;;
             *) verdict= ;;

@@ -5,6 +5,8 @@ set -eu
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
 . "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis-cluster/passwords.sh
+. "$HOLDFAST_FILES/passwords.sh"
 # shellcheck source=recipes/redis-cluster/majority.sh
 . "$HOLDFAST_FILES/majority.sh"
 
@@ -14,8 +16,9 @@ me=$address:$PORT_REDIS
 # Replica migration would let a primary that has given up its last slot join another shard. The user `replica` exists only on
 # members, so a primary that has lost its volume cannot pass the loss on.
 start() {
-    config=$(server_config)
-    [ -e member ] && user="user replica on $(quoted ">$REDISCLI_AUTH") +psync +replconf +ping" || user=
+    note_secret
+    config=$(server_config && user_accounts | sed 's/^/user /')
+    (keep_settling_password "$HOLDFAST_FILES/hosts" &)
     (until [ -e member ]; do sleep 2; sh "$HOLDFAST_FILES/run.sh" rejoin 2>/dev/null || true; done &)
     (until sh "$HOLDFAST_FILES/run.sh" meet_moved_nodes >/dev/null 2>&1; do sleep 1; done &)
     (watch_majority &)
@@ -25,9 +28,17 @@ cluster-allow-replica-migration no
 cluster-require-full-coverage no
 cluster-node-timeout 5000
 $config
-$user
 END
 }
+
+user_accounts() {
+    printf '%s\n' "default on $(password_rules) ~* &* +@all"
+    [ ! -e member ] || replica_account
+}
+
+replica_account() { printf '%s\n' "replica on $(password_rules) +psync +replconf +ping"; }
+
+apply_passwords() { apply_accounts "$(user_accounts)"; }
 
 # Redis 7.0 lists the ports for its client's kind of connection, and with TLS there is none for a client of the socket.
 cluster_nodes() {
@@ -82,7 +93,7 @@ probe() {
 
 bootstrap() {
     await_server
-    printf '>%s' "$REDISCLI_AUTH" | redis -x acl setuser replica on +psync +replconf +ping
+    apply_accounts "$(replica_account)"
     touch member
     sync member .
 }
@@ -251,7 +262,9 @@ forget_removed_nodes() {
 }
 
 reconfigure() {
+    note_secret
     apply_settings
+    apply_passwords
     meet_moved_nodes || { sleep 1; meet_moved_nodes; } || fail "not all nodes answer at their new addresses yet"
     forget_removed_nodes
 }
@@ -275,4 +288,5 @@ load() {
     bootstrap
 }
 
+use_password
 "$@"

@@ -11,6 +11,8 @@ case $REDISCLI_AUTH in *"
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
 . "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis-cluster/passwords.sh
+. "$HOLDFAST_FILES/passwords.sh"
 
 address=$(resolve "$HOLDFAST_ADDRESS")
 me="$address $PORT"
@@ -63,6 +65,7 @@ END
 # Sentinel records the role in server.conf. Without that file, the server is a replica of itself, which accepts no writes and
 # feeds no replica.
 start() {
+    note_secret
     upstream=$me
     [ ! -e server.conf ] || upstream=$(sed -n 's/^replicaof //p' server.conf)
     if [ -n "$upstream" ]; then
@@ -86,8 +89,8 @@ start() {
     umask 077
     {
         server_config
-        printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}" \
-            "user $(sentinel_user "$shard") on $(quoted ">$REDISCLI_AUTH") ~* &* +@all"
+        printf '%s\n' "replica-announce-ip $address" "${upstream:+replicaof $upstream}"
+        user_accounts | sed 's/^/user /'
         [ -e copied ] || echo "replica-priority 0"
     } >server.conf.new
     mv server.conf.new server.conf
@@ -95,15 +98,23 @@ start() {
         (await_link >/dev/null 2>&1 &)
     elif grep -qvxF "$me" addresses; then
         # The Sentinels may start later than this server.
-        (until announce_address; do sleep 1; done >/dev/null 2>&1 &)
+        (until use_password && announce_address; do sleep 1; done >/dev/null 2>&1 &)
     fi
     (watch_isolation &)
+    (keep_settling_password "$HOLDFAST_FILES/peers" &)
     exec $SERVER "$HOLDFAST_DATA/server.conf"
 }
+
+user_accounts() {
+    for name in default "$(sentinel_user "$shard")"; do printf '%s\n' "$name on $(password_rules) ~* &* +@all"; done
+}
+
+apply_passwords() { apply_accounts "$(user_accounts)"; }
 
 # The Sentinels can replace a primary without its knowledge, but only if most of them have lost it.
 watch_isolation() {
     while sleep 1 && kill -0 $$ 2>/dev/null; do
+        use_password
         if is_isolated; then refuse_writes; else accept_writes; fi || true
     done
 }
@@ -210,7 +221,9 @@ await_link() {
 }
 
 reconfigure() {
+    note_secret
     apply_settings
+    apply_passwords
     redirect
 }
 
@@ -250,4 +263,5 @@ load() {
     bootstrap
 }
 
+use_password
 "$@"

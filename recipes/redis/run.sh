@@ -11,6 +11,7 @@
 #   lone_until the time until which a new primary accepts writes without a replica
 #   switching  exists from the start of a switchover until the member has a role again
 #   markers    the last markers that it has begun to write as the primary
+#   upstream_position  a recent position of the primary, while the member follows it
 #   password   the administrator's password, as this server accepts it
 #   previous   the one before, while the primary may still have that; a new one reaches the replicas first
 set -eu
@@ -78,14 +79,23 @@ END
 LIST_MARKER="function list libraryname holdfast"
 
 keep_marking() {
-    marked_changes=
+    marked_changes='' seconds=0
     while sleep 1 && kill -0 $$ 2>/dev/null; do
         use_password
+        seconds=$((seconds + 1))
+        [ $((seconds % 5)) != 0 ] || [ -e leading ] || [ -e restarted ] || note_upstream_position
         end_lone_start
         if [ -e leading ]; then mark || true; else marked_changes=; fi
         [ -e leading ] || [ -e restarted ] || [ ! -e previous ] || [ "$(info master_link_status)" != up ] ||
             choose_password "$(info master_host)" "$(info master_port)" || true
     done
+}
+
+note_upstream_position() {
+    link=$(redis info replication 2>/dev/null) || return 0
+    timeout 1 "$CLI" ${TLS_CA:+--tls --cacert "$TLS_CA"} -h "$(echo "$link" | field master_host)" -p "$(echo "$link" | field master_port)" \
+        info replication 2>/dev/null | field master_repl_offset >upstream_position.new
+    mv upstream_position.new upstream_position
 }
 
 mark() {
@@ -126,6 +136,7 @@ probe() {
             if (is_fenced && marker && info["aof_enabled"]) print "epoch=" marker
         }'
     restart_word
+    [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
     track_data "$state" || true
 }
 
@@ -133,7 +144,7 @@ probe() {
 take_role() {
     unblock
     redis ping >/dev/null
-    rm -f restarted switching
+    rm -f restarted switching upstream_position
 }
 
 fence() {

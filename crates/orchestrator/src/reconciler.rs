@@ -16,7 +16,7 @@
 //! - `queue`: orders services by deadline.
 //! - `pass`: reconciles one service, and fences off earlier leaders.
 //! - `assignments`, `cache`, `residents`: what a pass sends to hosts, and what it keeps for the next one.
-//! - `rotation`: rolls out new versions of secrets.
+//! - `rotation`, `recipe_update`: roll out new versions of secrets, and the fixes of recipes.
 //! - `guard`: copies cluster policies to services, and audits the guard's events.
 //! - `hosts`: the agents' connections and status reports.
 //!
@@ -41,6 +41,7 @@ mod metrics;
 mod pass;
 mod prerequisite;
 mod queue;
+mod recipe_update;
 mod requests;
 mod residents;
 pub mod rotation;

@@ -1,12 +1,13 @@
 //! Recipes: a manifest with typed parameters, and the files of its hooks.
 //!
-//! A recipe is expanded when a service file is read, so the cluster stores an ordinary specification, and a newer recipe changes
-//! nothing until the file is applied again. See docs/guides/writing-recipes.md for the format.
+//! A recipe is expanded when a service file is read, so the cluster stores an ordinary specification. [`update`] gives a stored
+//! one a newer recipe without that file. See docs/guides/writing-recipes.md for the format.
 
 mod built_in;
 mod expand;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,6 +21,7 @@ use crate::node::Node;
 use crate::parse::Document;
 use crate::source::Source;
 pub(crate) use expand::Expander;
+pub use update::{unsafe_origin, update};
 
 /// The name of the manifest within a recipe's directory.
 pub const MANIFEST: &str = "recipe.toml";

@@ -7,7 +7,7 @@ import shutil
 import signal
 import subprocess
 
-from tests.compat.harness import checked, run, until
+from tests.compat.harness import checked, run, send, until
 from tests.integration.databases import PASSWORD, MariaDb
 from tests.integration.recipes.deployment import Member, RecipeTest, Service, await_writes, built_in, edit
 
@@ -189,7 +189,7 @@ class MariaDbTest(RecipeTest):
         self.start_load(lambda: MariaDb(self.service.address()))
         # Both replicas fail at the insert.
         self.query("use shop; set statement sql_log_bin = 0 for create table local (id int)")
-        self.query("insert into shop.local values (1)")
+        run(*self.command("insert into shop.local values (1)", None), env=ENVIRONMENT)
         for replica in self.service.replicas():
             until("it is rebuilt", lambda it=replica: self.query("select id from shop.local", it) == ["1"])
         self.service.settle()
@@ -204,6 +204,21 @@ class MariaDbTest(RecipeTest):
                 self.assertEqual(set(self.load.acknowledged) - session.values(), set())
         listed = ["service", "backup", "list", "first"]
         until("a backup has followed", lambda: len(self.sandbox.json(*listed)["backups"]) > backups)
+
+    def test_commits_that_wait_for_a_replica_end_before_their_clients_cancel_them(self) -> None:
+        primary, replicas = self.service.primary(), self.service.replicas()
+        for replica in replicas:
+            send(self.service.home(replica), signal.SIGSTOP)
+        command = self.command("insert into shop.writes values (1)", primary)
+        sessions = [subprocess.Popen(command, env=ENVIRONMENT, stderr=subprocess.DEVNULL) for _ in range(5)]
+        self.assertEqual([session.wait(60) for session in sessions], [1] * 5)
+        for replica in replicas:
+            send(self.service.home(replica), signal.SIGCONT)
+        self.service.settle()
+        self.await_rows(self.count())
+        for home in map(self.service.home, replicas):
+            known = home / "data/upstream_position"
+            until("it knows its primary's position", lambda it=known: int(it.read_text()) > 2)
 
     def test_replica_that_cannot_apply_the_log_is_copied_again(self) -> None:
         broken = self.service.replicas()[0]

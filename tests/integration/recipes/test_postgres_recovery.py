@@ -240,3 +240,26 @@ class RecoveryTest(PostgresCase):
         self.assert_nothing_lost()
         service.command("switchover")
         self.assert_nothing_lost()
+
+    def test_two_services_change_places_in_both_directions(self) -> None:
+        first = self.start()
+        second = Service(self.deployment, "second", self.recipe(f'source = "{first.address()}"')).start()
+        for old, new in [(first, second), (second, first)]:
+            self.assertIn("shutdown has not arrived", new.update(self.recipe()).stderr)
+            new.settle()
+            await_writes(self.load)
+            for service, lines in [(old, [f'source = "{new.address()}"']), (new, [])]:
+                self.service = service
+                self.update(*lines)
+            self.assert_nothing_lost()
+            if old is first:
+                former = old.primary()
+                old.kill(former)
+                old.await_failover(former)
+                old.settle()
+            self.assertRaisesRegex(OSError, "read-only", self.query, "create table a ()", None, old.address())
+            saved = list(self.load.acknowledged)
+            until("it has every row", lambda it=old, rows=saved: not self.missing(it, rows))
+
+    def missing(self, service: Service, keys: list[int]) -> list[int]:
+        return lost_writes(lambda: self.connect(service.address()), keys)

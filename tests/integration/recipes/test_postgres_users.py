@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
+import signal
 
-from tests.compat.harness import until
-from tests.integration.databases import PASSWORD
+from tests.compat.harness import send, until
+from tests.integration.databases import PASSWORD, DatabaseError
 from tests.integration.recipes.administration import PostgresCase
 from tests.integration.recipes.deployment import Member, Service
 
@@ -113,6 +115,31 @@ class UsersTest(PostgresCase):
         until("a replica is missing", lambda: missing() == ["1"])
         self.deployment.start_stopped()
         until("the replicas are back", lambda: missing() == ["0"])
+
+    def test_commit_that_waits_for_a_standby_ends_before_its_client_cancels_it(self) -> None:
+        service = self.start()
+        standbys = service.replicas()
+        for standby in standbys:
+            send(service.home(standby), signal.SIGSTOP)
+        self.assertRaises(DatabaseError, self.query, "insert into writes values (-1)")
+        for standby in standbys:
+            send(service.home(standby), signal.SIGCONT)
+        self.assert_nothing_lost()
+
+    def test_standby_that_receives_too_slowly_leaves_the_listener(self) -> None:
+        service = self.start(
+            'roles.max_lag = "2s"', "settings = { wal_sender_timeout = 0, wal_receiver_timeout = 0 }"
+        )
+        slow = service.replicas()[0]
+        sender = int(
+            self.query(f"select pid from pg_stat_replication where application_name = 'i{slow.id}'")[0]
+        )
+        os.kill(sender, signal.SIGSTOP)
+        try:
+            until("it is not ready", lambda: "too far behind" in service.command("describe"))
+        finally:
+            os.kill(sender, signal.SIGCONT)
+        service.settle()
 
     def test_client_gets_a_rotated_password_after_the_database(self) -> None:
         self.deploy(3)

@@ -74,7 +74,7 @@ pub const LAYERS: &[Row] = &[
     row(8, "watch", &["+kernel"]),
     row(8, "cluster", &["+kernel", "planner"]),
     row(9, "etcd", &["+kernel", "watch", "etcd-snapshot", "auth"]),
-    row(9, "orchestrator", &["+kernel", "holdfast-tls", "planner", "watch", "auth", "service-machine", "entity-machine"]),
+    row(9, "orchestrator", &["+kernel", "holdfast-tls", "planner", "spec", "watch", "auth", "service-machine", "entity-machine"]),
     row(9, "entity-service", &["+kernel", "planner", "auth", "holdfast-entity", "holdfast-client", "entity-machine"]),
     row(9, "backup", &["+kernel", "planner", "repository", "cluster", "etcd-snapshot", "auth", "keyring", "service-machine", "entity-machine", "state-machine"]),
     row(9, "console", &["+kernel", "auth", "spec", "holdfast-client", "service-machine"]),

@@ -49,6 +49,8 @@ pub(super) struct ServiceCache {
     pub(super) errands: super::errands::Errands,
     /// The task that is finding out which rotated secrets the service may take.
     pub(super) accepted: Option<JoinHandle<Option<super::rotation::Accepted>>>,
+    /// A version whose recipe only an operator can update.
+    pub(super) keeps_recipe: Option<u64>,
 }
 
 impl ServiceCache {

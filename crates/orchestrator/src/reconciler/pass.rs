@@ -5,7 +5,7 @@
 //! managed service, it:
 //!
 //! 1. Claims the service, unless this leader has done so in the current term. The pass ends there.
-//! 2. Applies a new version if a secret has changed. The pass ends there too.
+//! 2. Applies a new version if a secret has changed or a recipe has a fix. The pass ends there too.
 //! 3. Sends each host its assignment, built from the committed records.
 //! 4. Plans one step and proposes it. Applying the step triggers the next pass.
 //!
@@ -19,6 +19,8 @@
 //!   tokens older than the newest it has seen.
 //! - A leader acts only after it has read its own claim, which proves that its replica has applied every
 //!   write of earlier owners. The local read therefore needs no ReadIndex.
+
+mod renewal;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +36,6 @@ use planner::components::ComponentInput;
 use planner::services::{ServiceInput, ServiceLimits, ServicePlan, is_managed, plan_service};
 use service_machine::backup::STREAMS_BACKUPS;
 use service_machine::command::{Change, Claim, Expire, StartBackup};
-use service_machine::guard::{Initiator, class};
 use service_machine::{Phase, ServiceCommand, ServiceRecords, Step, Version};
 use tokio::task::JoinHandle;
 use types::PartitionId;
@@ -44,9 +45,9 @@ use types::injected_bug::{self, InjectedBug};
 use super::cache::ServiceCache;
 use super::hosts::RECONNECT_GRACE;
 use super::residents::Residents;
-use super::rotation::Accepted;
-use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, guard, rotation};
+use super::{RESYNC_INTERVAL, ReconcilerState, assignments, backup, guard};
 use crate::service_name;
+use renewal::{ROTATION_INTERVAL, Renewal};
 
 /// Timeout for committing a change. After it, the next pass plans again.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,15 +55,6 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Delay before a failed pass is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Interval at which a service checks whether its database has a rotated secret.
-const ROTATION_INTERVAL: Duration = Duration::from_millis(500);
-
-/// What a pass has done about changed secrets.
-enum Rotation {
-    None,
-    Waiting,
-    Committed,
-}
 
 /// Why a pass failed.
 #[derive(Debug, thiserror::Error)]
@@ -202,10 +194,10 @@ impl ReconcilePass<'_> {
             self.write(Change::Claim(self.claim())).await?;
             return Ok(Some(RESYNC_INTERVAL));
         }
-        let limit = match self.rotate_secrets(cache).await {
-            Rotation::Committed => return Ok(Some(RESYNC_INTERVAL)),
-            Rotation::Waiting => ROTATION_INTERVAL,
-            Rotation::None => Duration::MAX,
+        let limit = match self.renew(cache).await {
+            Renewal::Committed => return Ok(Some(RESYNC_INTERVAL)),
+            Renewal::Waiting => ROTATION_INTERVAL,
+            Renewal::None => Duration::MAX,
         };
         // Send only after reading our own claim, which proves that all earlier writes have been applied.
         let delay = if cache.has_components() {
@@ -214,65 +206,6 @@ impl ReconcilePass<'_> {
             self.step(cache).await?
         };
         Ok(Some(delay.min(limit)))
-    }
-
-    /// A failure is left to the next pass, so that it cannot hold up a failover.
-    async fn rotate_secrets(&self, cache: &mut ServiceCache) -> Rotation {
-        let namespace = self.core.key_space(service_name(self.space).0).ok();
-        let known = self
-            .state
-            .store
-            .get()
-            .and_then(std::sync::Weak::upgrade)
-            .zip(namespace);
-        let records = &cache.records;
-        let plan = |accepted: &Accepted| {
-            let (store, namespace) = known.as_ref()?;
-            rotation::plan(records, &store.policy(), namespace.id.0, accepted)
-        };
-        let Some(mut apply) = plan(&Accepted::default()) else {
-            cache.accepted = None;
-            return Rotation::None;
-        };
-        // Two databases must not wait for each other.
-        if apply.spec.components.iter().all(|part| part.spec.roles.is_none()) {
-            let accepted = self.poll_accepted(&mut cache.accepted).await;
-            let Some(allowed) = accepted.and_then(|accepted| plan(&accepted)) else {
-                return Rotation::Waiting;
-            };
-            apply = allowed;
-        }
-        // With an initiator, the rollout is a change plan and follows its waves.
-        let initiator = match apply.principal.as_str() {
-            "" => Initiator::anonymous(),
-            subject => Initiator {
-                subject: subject.to_owned(),
-                groups: Vec::new(),
-                class: class::INFRASTRUCTURE.to_owned(),
-            },
-        };
-        let command = ServiceCommand {
-            initiator: Some(initiator),
-            ..Change::Apply(Box::new(apply)).into()
-        };
-        let written = self.write(command).await;
-        let warn = |error: &ReconcileError| tracing::warn!(service = %self.space.name, %error, "failed to rotate secrets; retrying");
-        written
-            .inspect_err(warn)
-            .map_or(Rotation::None, |()| Rotation::Committed)
-    }
-
-    /// Takes the result of `task` if it has finished, or starts it. It reads other partitions, which must not delay a pass.
-    async fn poll_accepted(&self, task: &mut Option<JoinHandle<Option<Accepted>>>) -> Option<Accepted> {
-        if let Some(finished) = task.take_if(|task| task.is_finished()) {
-            return finished.await.ok()?;
-        }
-        task.get_or_insert_with(|| {
-            let core = self.core.clone();
-            let namespace = service_name(self.space).0.to_owned();
-            tokio::spawn(async move { Accepted::read(&core, &namespace).await })
-        });
-        None
     }
 
     async fn read(

@@ -17,7 +17,9 @@ use crate::node::Node;
 use crate::parse::{Document, child};
 
 /// The file with the parameters that have no variable, and with `true` for each secret that is set.
-const PARAMETERS: &str = "parameters.sh";
+pub(super) const PARAMETERS: &str = "parameters.sh";
+/// What a template has in place of a brace that would open a tag.
+const BRACE: &str = "{{ '{' }}";
 
 /// Expands the recipes of one file's documents, within [`RECIPE_EXPANSION_BYTES`].
 pub struct Expander<'a> {
@@ -203,12 +205,29 @@ fn expand_component(recipe: &Recipe, name: &str, own: &mut Node) -> Result<Vec<(
     Ok(components)
 }
 
+fn shell_variable(key: &str) -> String {
+    let name = key.to_ascii_uppercase();
+    format!(
+        "PARAMETER_{}",
+        name.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+    )
+}
+
 /// The line of shell that sets a parameter's variable.
 fn assignment(key: &str, value: &str) -> String {
-    let variable = key
-        .to_ascii_uppercase()
-        .replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    format!("PARAMETER_{variable}='{}'\n", value.replace('\'', r"'\''"))
+    format!("{}='{}'\n", shell_variable(key), value.replace('\'', r"'\''"))
+}
+
+/// Reads a parameter's value back from the template of [`PARAMETERS`].
+pub(super) fn assigned_value(template: &str, key: &str) -> Option<String> {
+    // No value has a control character other than a line break.
+    let script = template.replace(BRACE, "{").replace(r"'\''", "\0");
+    let pieces: Vec<&str> = script.split('\'').collect();
+    let start = format!("{}=", shell_variable(key));
+    let found = pieces
+        .chunks_exact(2)
+        .find(|pair| pair[0].trim_start() == start)?;
+    Some(found[1].replace('\0', "'"))
 }
 
 /// A template that exports the secrets that are reloaded. A script that the instance's process starts would otherwise have the
@@ -337,7 +356,7 @@ fn verbatim(text: &str) -> String {
     while let Some(piece) = pieces.next() {
         let is_before_brace = piece.is_empty() && pieces.peek().is_some();
         let opens_tag = is_before_brace || piece.starts_with(['%', '#']);
-        template += if opens_tag { "{{ '{' }}" } else { "{" };
+        template += if opens_tag { BRACE } else { "{" };
         template += piece;
     }
     template

@@ -21,7 +21,7 @@ pub struct Coverage {
     drills: Option<v1::DrillHistory>,
 }
 
-/// Returns the coverage of the services that the caller may list, and adds those whose backups are failing to the problems.
+/// Returns the coverage of the services that the caller may list, and adds those whose data is at risk to the problems.
 pub async fn read(session: &Session, status: &mut v1::StatusResponse) -> Vec<Coverage> {
     if status.partitions_with_leader < status.partitions {
         return Vec::new();
@@ -36,6 +36,7 @@ pub async fn read(session: &Session, status: &mut v1::StatusResponse) -> Vec<Cov
             Vec::new()
         }
     };
+    status.problems.extend(views.iter().filter_map(unsafe_recipe));
     let coverage = |view: v1::ServiceView| {
         let can_drill = spec::to_machine(view.spec.as_ref()?).has_hook(hook::LOAD);
         let drills = view.service?.drills.unwrap_or_default();
@@ -51,6 +52,19 @@ pub async fn read(session: &Session, status: &mut v1::StatusResponse) -> Vec<Cov
         .problems
         .extend(failing.map(|one| format!("service {}: {}", one.service, one.coverage.gap)));
     all
+}
+
+fn unsafe_recipe(view: &v1::ServiceView) -> Option<String> {
+    let spec = spec::to_machine(view.spec.as_ref()?);
+    let origin = spec::recipe::unsafe_origin(&spec)?;
+    let remedy = match spec::recipe::update(&spec) {
+        Ok(_) => "the cluster tries once to update it when it is at rest and its guard allows that, or apply its file again".to_owned(),
+        Err(cause) => format!("apply its file again, which the cluster does not do because {cause}"),
+    };
+    Some(format!(
+        "service {}/{} runs version {} of the recipe {}, which can lose data; {remedy}",
+        view.namespace, view.name, origin.version, origin.recipe
+    ))
 }
 
 /// Begins with an empty line. Empty if no service has data.

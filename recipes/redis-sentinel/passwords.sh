@@ -1,0 +1,1 @@
+../redis-cluster/passwords.sh
