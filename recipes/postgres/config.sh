@@ -169,7 +169,9 @@ set_upstream() {
 ask_empty_server() (
     rm -rf check
     trap 'rm -rf check' EXIT
-    initdb -D check -U postgres --auth trust -E UTF8 --no-sync >/dev/null || exit
+    # The limits on the size of the WAL are checked against its segments.
+    segment_bytes=$(control 'Bytes per WAL segment' 2>/dev/null)
+    initdb -D check -U postgres --auth trust -E UTF8 --no-sync ${segment_bytes:+--wal-segsize=$((segment_bytes >> 20))} >/dev/null || exit
     write_config check
     options="-c listen_addresses='' -k '$HOLDFAST_DATA/check' -c archive_mode=off -c huge_pages=off -c logging_collector=off"
     if ! pg_ctl start -s -D check -l check/log -o "$options -p 5432 -c log_line_prefix=" 2>/dev/null; then
