@@ -149,6 +149,8 @@ shard_views() {
 switchover() {
     is_primary() { [ "$(redis role | head -n 1)" = master ]; }
     is_primary || return 0
+    # A primary ignores a node that it does not yet know as its replica, as just after a switchover.
+    until cluster_nodes | grep -F " $(resolve "$MEMBER_HOST"):$MEMBER_PORT_REDIS@" | grep -q ' slave '; do sleep 0.1; done
     remote -e -h "$MEMBER_HOST" -p "$MEMBER_PORT_REDIS" cluster failover
     while is_primary; do sleep 0.05; done
     release_data

@@ -3,7 +3,7 @@
 use checker::database::{Loss, Role};
 use machine::testing::SPACE;
 use service_machine::change::PlanControl;
-use service_machine::command::{AttachVolume, Cancel, Rollback};
+use service_machine::command::{AttachVolume, Cancel, Restart, Rollback};
 use service_machine::group::{RolePhase, Stage};
 use service_machine::safety::SafetyCheck;
 use service_machine::workload::{Component, Election, hook};
@@ -390,6 +390,26 @@ fn no_self_elected_primary_changes_while_data_moves_between_shards() {
             });
         }
     }
+}
+
+#[test]
+fn a_restart_during_the_switchover_of_a_self_elected_primary_does_not_switch_back_and_forth() {
+    let mut component = database(2, 0, &[hook::MEMBER_JOIN, hook::SWITCHOVER]);
+    let roles = component.spec.roles.as_mut().expect("it has roles");
+    roles.set_election(Election::Instances);
+    let mut world = World::running(&[component]);
+    let term = world.group().replication.term;
+    world.commit(Change::Restart(Restart { restarts: 1 }));
+    world.until(|world| {
+        rejoin(world);
+        world.group().replication.phase() == RolePhase::Demoting
+    });
+    world.commit(Change::Restart(Restart { restarts: 2 }));
+    world.until(|world| {
+        rejoin(world);
+        assert!(world.group().replication.term <= term + 2);
+        world.gap().is_none()
+    });
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn awaits_agent(context: &Context<'_>, draft: &Draft<'_>, candidate: u64) -> boo
         .any(|host| host.silent_ms > 0 && !host.unreachable)
 }
 
-/// The event that begins a switchover, unless that has to wait for an agent or for the end of a resharding.
+/// The event that begins a switchover, unless that has to wait for an agent, the end of a resharding, or the next pass.
 pub(in crate::services) fn switchover_to(
     context: &Context<'_>,
     draft: &Draft<'_>,
@@ -72,7 +72,12 @@ pub(in crate::services) fn switchover_to(
     // A host that shuts down would end the primary anyway.
     let awaits_resharding =
         context.directive.keeps_primary && !is_host_stopping(context, draft, draft.group.replication.primary);
-    (!awaits_resharding && !awaits_agent(context, draft, to))
+    // The holds follow from the committed roles. They would protect the former primary from its restart, and not the new one.
+    let primary = draft.group.replication.primary;
+    let is_committed = context
+        .record
+        .is_none_or(|group| group.replication.primary == primary);
+    (is_committed && !awaits_resharding && !awaits_agent(context, draft, to))
         .then_some(RoleEvent::BeginSwitchover { to, reason })
 }
 
