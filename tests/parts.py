@@ -127,6 +127,7 @@ PARTS = {
     "console": Part("console"),
     "redis": Part("recipes.test_redis recipes.test_redis_hooks recipes.test_redis_scripts"),
     "redis-sharded": Part("recipes.test_redis_cluster recipes.test_redis_sentinel"),
+    "redis-passwords": Part("recipes.test_redis_passwords"),
     "postgres": Part("recipes.test_postgres recipes.test_postgres_settings"),
     "postgres-faults": Part("recipes.test_postgres_faults recipes.test_postgres_recovery"),
     "postgres-slots": Part("recipes.test_postgres_slots"),
@@ -138,6 +139,7 @@ PARTS = {
     "recipe-rules": Part("recipes.test_rules", accepted_skips=("*.test_ipv6",)),
     "recipe-sequences": Part("recipes.test_sequences"),
     "recipe-upgrades": Part("recipes.test_released"),
+    "recipe-updates": Part("recipes.test_automatic_update"),
     "failover": Part("failover", reads="jepsen/run-failover tests/integration/failover/*"),
     # It builds the previous release, which `encryption` and `kubernetes` need too.
     "upgrade": Part("upgrade", reads="tests/compat/upgrade.py tests/released-client/*"),

@@ -291,7 +291,8 @@ def with_newer_recipes(expected, actual):
 
     Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
     ports after those that it had, options to its command, and values to the files that its scripts read.
-    It may archive its log by default, as CHANGELOG.md says.
+    It may discover further components. As CHANGELOG.md says, it may archive its log by default, and reload a
+    secret that used to restart the instances.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -303,6 +304,9 @@ def with_newer_recipes(expected, actual):
             if origin and newer and "/" not in origin["recipe"] and newer["version"] > origin["version"]:
                 origin["version"] = newer["version"]
                 old["spec"]["archive"] = old["spec"]["archive"] or new["spec"]["archive"]
+                old["discover"] += new["discover"][len(old["discover"]) :]
+                for secret, newer_secret in zip(*(part["spec"]["launch"]["secrets"] for part in [old, new])):
+                    secret["reload"] = secret["reload"] or newer_secret["reload"]
                 ports = old["spec"]["launch"]["ports"]
                 ports += new["spec"]["launch"]["ports"][len(ports) :]
                 command, newer_command = (part["spec"]["launch"]["command"] for part in [old, new])
