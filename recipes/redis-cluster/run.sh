@@ -252,10 +252,12 @@ forget_removed_nodes() {
     cluster_nodes | awk '
         FILENAME != "-" { listed[$2 ":" $3]; next }
         { split($2, address, "@") }
-        !(address[1] in listed) && NF == 8 && $3 !~ /myself|handshake/ { print $1, address[1], $8 }
+        $3 ~ /myself/ { primary = $4 }
+        !(address[1] in listed) && $3 !~ /myself|handshake/ { removed[$1] = address[1] " " $8; has_slots[$1] = NF > 8 }
+        END { for (id in removed) if (!has_slots[id] || id == primary) print id, removed[id] }
     ' nodes.listed - | while read -r id node link; do
         [ "$link" = disconnected ] || fail "$node is connected, but is not part of the service"
-        # A replica can miss a switchover, and then still follows the node that was removed.
+        # A replica can miss a switchover, and then still follows the node that was removed, and takes that for the owner of the slots.
         if cluster_nodes | grep -q "myself,slave $id "; then
             redis cluster replicate "$(remote -e -h "$PRIMARY_HOST" -p "$PRIMARY_PORT_REDIS" cluster myid </dev/null)"
         fi

@@ -163,6 +163,25 @@ class ClusterTest(RecipeTest):
             self.load.start()
             self.assert_nothing_lost()
 
+    def test_replica_leaves_a_removed_primary_that_it_takes_for_the_owner_of_the_slots(self) -> None:
+        service = self.service
+        replica, owner = service.replicas()[0], call(service.primary(), "CLUSTER", "MYID")
+        service.kill_host(replica)
+        path, removed, lines = service.home(replica) / "data/nodes.conf", "f" * 40, []
+        for line in path.read_text().splitlines():
+            words = line.split()
+            if words[0] == owner:
+                lines += [" ".join(words[:8]), " ".join([removed, "127.0.0.1:1@2", *words[2:]])]
+            else:
+                lines.append(line.replace(owner, removed))
+        path.write_text("\n".join(lines) + "\n")
+        self.deployment.start_stopped()
+        until("it follows the removed node", lambda: call(replica, "ROLE")[2] == 1)
+        # Any change of the members runs `reconfigure`.
+        service.command("scale", 3)
+        service.settle()
+        self.assertNotIn(removed, call(replica, "CLUSTER", "NODES"))
+
     def test_new_shard_gets_the_functions_before_its_first_slot(self) -> None:
         library = '#!lua name=shop\nredis.register_function("one", function() return 1 end)'
         for shard in range(3):
