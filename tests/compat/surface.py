@@ -291,8 +291,7 @@ def with_newer_recipes(expected, actual):
 
     Its parameters must keep their values, and its hooks may call other functions of those scripts. It may add
     ports after those that it had, options to its command, and values to the files that its scripts read.
-    It may discover further components. As CHANGELOG.md says, it may archive its log by default, and reload a
-    secret that used to restart the instances.
+    It may archive its log by default, as CHANGELOG.md says.
     """
     expected = copy.deepcopy(expected)
     for name, service in expected.items():
@@ -304,9 +303,7 @@ def with_newer_recipes(expected, actual):
             if origin and newer and "/" not in origin["recipe"] and newer["version"] > origin["version"]:
                 origin["version"] = newer["version"]
                 old["spec"]["archive"] = old["spec"]["archive"] or new["spec"]["archive"]
-                old["discover"] += new["discover"][len(old["discover"]) :]
-                for secret, newer_secret in zip(*(part["spec"]["launch"]["secrets"] for part in [old, new])):
-                    secret["reload"] = secret["reload"] or newer_secret["reload"]
+                _expect_password_rotation(origin["recipe"], old)
                 ports = old["spec"]["launch"]["ports"]
                 ports += new["spec"]["launch"]["ports"][len(ports) :]
                 command, newer_command = (part["spec"]["launch"]["command"] for part in [old, new])
@@ -322,6 +319,17 @@ def with_newer_recipes(expected, actual):
                 for hook, call in old["spec"]["hooks"].items():
                     call["command"][2:] = new["spec"]["hooks"][hook]["command"][2:]
     return expected
+
+
+def _expect_password_rotation(recipe, component):
+    """As CHANGELOG.md says, these two recipes now change the administrator's password without a restart."""
+    if recipe not in ["redis-sentinel", "redis-cluster"] or component["name"] == "proxy":
+        return
+    for secret in component["spec"]["launch"]["secrets"]:
+        if secret["variable"] == "REDISCLI_AUTH":
+            secret["reload"] = True
+    if recipe == "redis-sentinel":
+        component["discover"].append("proxy")
 
 
 def _expressions(template):
