@@ -58,11 +58,13 @@ fn no_combination_of_changes_loses_a_row() {
     check_seeds(0..300, check);
 }
 
-/// These change `acks` in a failover, in a pause or while a replica lags, pause a group whose former primary is ahead, or
-/// cancel the addition of a shard.
+/// These change `acks` in a failover, in a pause or while a replica lags, pause a group whose former primary is ahead,
+/// cancel the addition of a shard, roll a primary that waits for an option, or attach a volume while the primary's host is off.
 #[test]
 fn rare_combinations_lose_no_row() {
-    [4_304, 19_124, 20_000, 20_033, 23_200, 23_831, 32_765, 40_389]
-        .into_iter()
-        .for_each(check);
+    [
+        4_304, 19_124, 20_000, 20_033, 23_200, 23_831, 32_765, 40_389, 47_896, 52_722, 63_174,
+    ]
+    .into_iter()
+    .for_each(check);
 }

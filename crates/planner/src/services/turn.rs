@@ -63,7 +63,12 @@ fn view(context: &Context<'_>, draft: &Draft<'_>) -> GroupView {
     }
 }
 
-/// Whether an instance has a file that takes effect only with a restart.
+/// Whether an instance has a file that takes effect only with a restart. A primary that a roll has yet to restart waits for
+/// that, even while it is held, so that it hands over only once and after its replicas.
 pub(super) fn has_pending_option(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> bool {
-    election::live(context, draft, instance.id).is_some_and(|report| report.needs_restart)
+    let awaits_roll = instance.id == draft.group.replication.primary
+        && instance.state() == InstanceState::Ready
+        && !context.is_current(instance)
+        && reload::needs_restart(context, instance);
+    !awaits_roll && election::live(context, draft, instance.id).is_some_and(|report| report.needs_restart)
 }

@@ -75,6 +75,8 @@ pub enum MemberState {
 pub enum MemberEvent {
     /// It is trusted in this incarnation, because its log is empty.
     JoinEmpty(u64),
+    /// It has an earlier instance's volume, whose log may be that of any group.
+    JoinWithVolume,
     /// It may have followed any primary, as after a restore of the cluster.
     JoinUnseen,
     /// This incarnation is assigned to follow the primary.
@@ -168,7 +170,9 @@ impl Member {
     pub fn accepts(&self, event: MemberEvent) -> bool {
         let state = self.state();
         match event {
-            MemberEvent::JoinEmpty(_) | MemberEvent::JoinUnseen => *self == Member::new(self.instance),
+            MemberEvent::JoinEmpty(_) | MemberEvent::JoinWithVolume | MemberEvent::JoinUnseen => {
+                *self == Member::new(self.instance)
+            }
             MemberEvent::Follow(_) | MemberEvent::Leave => state != MemberState::Leaving,
             MemberEvent::Stay => state == MemberState::Leaving,
             MemberEvent::AwaitBarrier(_) => self.round == 0 || self.has_open_backlog(),
@@ -195,6 +199,10 @@ impl Member {
         debug_assert!(self.accepts(event), "{event:?} cannot happen to {self:?}");
         match event {
             MemberEvent::JoinEmpty(incarnation) => self.trusted = incarnation,
+            MemberEvent::JoinWithVolume => {
+                self.set_tail(Tail::Unknown);
+                self.diverged = true;
+            }
             MemberEvent::JoinUnseen => self.may_acknowledge = true,
             MemberEvent::Follow(incarnation) => {
                 self.follows = incarnation;

@@ -198,6 +198,8 @@ fn newcomers<'a>(context: &'a Context<'_>, draft: &'a Draft<'_>) -> impl Iterato
         // An empty log is a prefix of any other.
         Some(if probed(context, draft, instance.id)?.empty {
             member.after(MemberEvent::JoinEmpty(instance.incarnation))
+        } else if instance.inherited_directory().is_some() {
+            member.after(MemberEvent::JoinWithVolume)
         } else {
             member
         })
@@ -294,8 +296,11 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, n
         instance.has_completed(hook::MEMBER_JOIN)
             && (instance.is_backing_off() || live(context, draft, id).is_some())
     };
+    // Once it is assigned to follow, its position counts as one in the primary's log, and could veto that one's resumption.
+    let has_foreign_log = member.diverged && instance.is_some_and(|own| own.inherited_directory().is_some());
     if !leaving
         && !is_restarting
+        && (!has_foreign_log || is_primary_heard(context, draft))
         && let Some(instance) = instance.filter(can_follow)
     {
         member = member.after(MemberEvent::Follow(instance.incarnation));
@@ -309,6 +314,12 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, n
         member = member.after(MemberEvent::AwaitBarrier(next_round));
     }
     member
+}
+
+fn is_primary_heard(context: &Context<'_>, draft: &Draft<'_>) -> bool {
+    let primary = draft.instances.get(&draft.group.replication.primary);
+    let host = primary.and_then(|primary| context.input.hosts.get(&primary.host));
+    host.is_some_and(|host| host.is_reachable() && host.silent_ms == 0)
 }
 
 /// Takes the position of a member's barrier from the primary's report.
