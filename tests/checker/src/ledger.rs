@@ -27,6 +27,8 @@ pub struct Ledger<K> {
     given_up: BTreeSet<K>,
     /// The rows of those that have, by the volume on which they lie.
     kept: BTreeMap<Volume, BTreeSet<u64>>,
+    /// The volumes that the operator has given up, and that no member has used since.
+    released: BTreeSet<Volume>,
     /// For each shard that is handing off its rows, the write that copies them to another.
     transfers: BTreeMap<K, u64>,
     violations: Vec<String>,
@@ -41,6 +43,7 @@ impl<K> Default for Ledger<K> {
             shelf: BTreeMap::new(),
             given_up: BTreeSet::new(),
             kept: BTreeMap::new(),
+            released: BTreeSet::new(),
             transfers: BTreeMap::new(),
             violations: Vec::new(),
         }
@@ -61,6 +64,7 @@ impl<K: Ord + Clone + Display> Ledger<K> {
     /// Starts a member with whatever `volume` holds.
     pub fn start(&mut self, shard: &K, member: u64, volume: Volume) {
         let user = (shard.clone(), member);
+        self.released.remove(&volume);
         let disk = match self.mounts.insert(volume, user.clone()) {
             Some(previous) if previous == user => None,
             Some((from, id)) => self.shards.get_mut(&from).and_then(|from| from.take_disk(id)),
@@ -107,6 +111,7 @@ impl<K: Ord + Clone + Display> Ledger<K> {
     /// Records that the operator no longer wants what lies on a volume.
     pub fn release(&mut self, volume: Volume) {
         self.kept.remove(&volume);
+        self.released.insert(volume);
     }
 
     /// Erases a volume.
@@ -146,7 +151,7 @@ impl<K: Ord + Clone + Display> Ledger<K> {
                     .copied()
                     .filter(|row| owed.contains(row))
                     .collect();
-                if !rows.is_empty() {
+                if !rows.is_empty() && !self.released.contains(&volume) {
                     self.kept.entry(volume).or_default().extend(rows);
                 }
                 self.shelf.insert(volume, disk);

@@ -58,13 +58,17 @@ fn no_combination_of_changes_loses_a_row() {
     check_seeds(0..300, check);
 }
 
-/// These change `acks` in a failover, in a pause or while a replica lags, pause a group whose former primary is ahead,
-/// cancel the addition of a shard, roll a primary that waits for an option, or attach a volume while the primary's host is off.
+/// Each of these has a combination that fewer than one seed in 10,000 has.
 #[test]
 fn rare_combinations_lose_no_row() {
-    [
-        4_304, 19_124, 20_000, 20_033, 23_200, 23_831, 32_765, 40_389, 47_896, 52_722, 63_174,
-    ]
-    .into_iter()
-    .for_each(check);
+    let acks_or_pauses = [4_304, 19_124, 20_000, 20_033, 23_200, 23_831, 40_389];
+    let shards_taken_back = [32_765, 77_064];
+    let option_before_a_roll = [47_896, 63_174];
+    let attachments = [52_722, 76_872, 81_063];
+    acks_or_pauses
+        .into_iter()
+        .chain(shards_taken_back)
+        .chain(option_before_a_roll)
+        .chain(attachments)
+        .for_each(check);
 }

@@ -207,7 +207,9 @@ impl Member {
             MemberEvent::Follow(incarnation) => {
                 self.follows = incarnation;
                 self.may_acknowledge = true;
-                self.diverged = false;
+                if std::mem::take(&mut self.diverged) && !self.in_sync {
+                    self.forget_barrier();
+                }
             }
             MemberEvent::StopAcknowledging => self.may_acknowledge = false,
             MemberEvent::AwaitBarrier(round) => self.round = round,

@@ -50,6 +50,9 @@ pub enum Hazard {
         /// One of the instances that have the data.
         instance: String,
     },
+    /// Like [`Hazard::Abandoned`], for a shard whose removal has just been taken back.
+    #[error("{0} has yet to return from its removal, and the change would abandon its data")]
+    AbandonedAgain(GroupId),
     /// A shard would be removed by a version that cannot move its data.
     #[error("removing {0} would abandon its data, because it would not have the `shard_remove` hook by then")]
     HookMissing(GroupId),

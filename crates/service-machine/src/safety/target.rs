@@ -19,7 +19,8 @@ pub(super) fn hazards(before: &State<'_>, new: &Target<'_>) -> Vec<Hazard> {
     let mut found = raised_acks(old.spec, new.spec);
     found.extend(stranded_keys(before, new.spec));
     for group in &before.groups {
-        found.extend(abandoned(old, new, group).or_else(|| missing_hook(old, new, group)));
+        let hazard = abandoned(old, new, group).or_else(|| missing_hook(old, new, group));
+        found.extend(hazard.or_else(|| abandoned_again(old, new, group)));
     }
     if injected_bug::is_enabled(InjectedBug::ShardRemovedEarly) {
         return found;
@@ -71,6 +72,15 @@ fn abandoned(old: &Target<'_>, new: &Target<'_>, group: &GroupState<'_>) -> Opti
         action: abandoning_action(old, new, group)?,
         instance: instance_name(last),
     })
+}
+
+/// After a removal has been taken back, the instances hold no ordinals until the planner's next step has revived them.
+fn abandoned_again(old: &Target<'_>, new: &Target<'_>, group: &GroupState<'_>) -> Option<Hazard> {
+    let is_returning = group.record?.is_being_abandoned()
+        && old.wants(&group.id)
+        && group.instances.iter().any(|one| one.has_pinned_data());
+    let is_abandoned = || !new.wants(&group.id) || abandoning_action(old, new, group).is_some();
+    (is_returning && is_abandoned()).then(|| Hazard::AbandonedAgain(group.id.clone()))
 }
 
 fn abandoning_action(from: &Target<'_>, to: &Target<'_>, group: &GroupState<'_>) -> Option<&'static str> {

@@ -296,14 +296,18 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, n
         instance.has_completed(hook::MEMBER_JOIN)
             && (instance.is_backing_off() || live(context, draft, id).is_some())
     };
-    // Once it is assigned to follow, its position counts as one in the primary's log, and could veto that one's resumption.
-    let has_foreign_log = member.diverged && instance.is_some_and(|own| own.inherited_directory().is_some());
     if !leaving
         && !is_restarting
-        && (!has_foreign_log || is_primary_heard(context, draft))
         && let Some(instance) = instance.filter(can_follow)
     {
-        member = member.after(MemberEvent::Follow(instance.incarnation));
+        // Once it follows, its position counts as one in the primary's log, and could veto that one's resumption. So a barrier
+        // first shows that the primary is there to be copied.
+        let has_foreign_log = member.diverged && instance.inherited_directory().is_some();
+        if !has_foreign_log || member.target.is_some() {
+            member = member.after(MemberEvent::Follow(instance.incarnation));
+        } else if member.round == 0 {
+            member = member.after(MemberEvent::AwaitBarrier(next_round));
+        }
     }
     let needs_barrier = if leaving {
         is_expelled || !member.may_acknowledge
@@ -314,12 +318,6 @@ fn update_member(context: &Context<'_>, draft: &Draft<'_>, mut member: Member, n
         member = member.after(MemberEvent::AwaitBarrier(next_round));
     }
     member
-}
-
-fn is_primary_heard(context: &Context<'_>, draft: &Draft<'_>) -> bool {
-    let primary = draft.instances.get(&draft.group.replication.primary);
-    let host = primary.and_then(|primary| context.input.hosts.get(&primary.host));
-    host.is_some_and(|host| host.is_reachable() && host.silent_ms == 0)
 }
 
 /// Takes the position of a member's barrier from the primary's report.
