@@ -33,6 +33,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/events.sh"
 # shellcheck source=recipes/mariadb/watch.sh
 . "$HOLDFAST_FILES/watch.sh"
+# shellcheck source=recipes/redis/rotation.sh
+. "$HOLDFAST_FILES/rotation.sh"
 # shellcheck source=recipes/postgres/stream.sh
 . "$HOLDFAST_FILES/stream.sh"
 
@@ -144,6 +146,7 @@ start() {
     rm -f leading upstream upstream_position
     keep_recording_events &
     keep_watching &
+    keep_expiring_passwords &
     keep_archiving &
     keep_sending_copies &
     while :; do
@@ -261,16 +264,30 @@ account_statements() {
         "grant all on *.* to '$HOOK_USER' identified by '$(cat hook_password)' with grant option;" \
         "grant all on *.* to admin identified by $(quoted "$SECRET_PASSWORD") with grant option;" \
         "revoke read_only admin on *.* from admin;"
-    printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
-        [ -z "$name" ] || printf '%s\n' "grant usage on *.* to '$name' identified by $(quoted "$(printenv "$variable")");"
-    done
+    user_statements
     printf '%s\n' "$PARAMETER_DATABASES" | while read -r name user; do
         [ -z "$name" ] || printf '%s\n' "create database if not exists \`$name\`;" \
             "set statement sql_mode = NO_AUTO_CREATE_USER for grant all on \`$(echo "$name" | sed 's/_/\\_/g')\`.* to '$user';"
     done
 }
 
-create_accounts() { account_statements | client; }
+user_statements() {
+    printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
+        [ -n "$name" ] || continue
+        current=$(quoted "$(printenv "$variable")") previous=$(previous_password "$name")
+        identity="by $current"
+        [ -z "$previous" ] || identity="via mysql_native_password using password($current)
+            or mysql_native_password using password($(quoted "$previous"))"
+        printf '%s\n' "grant usage on *.* to '$name' identified $identity;"
+    done
+}
+
+apply_users() { { echo 'set sql_log_bin = 0;' && user_statements; } | client --skip-print-query-on-error; }
+
+create_accounts() {
+    note_user_passwords
+    account_statements | client
+}
 
 bootstrap() {
     await_server

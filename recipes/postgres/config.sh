@@ -137,6 +137,7 @@ configure() {
         upstream=$(cat upstream)
         cat >"server.conf.$$" <<END
 $(cat pgdata/holdfast_initdb.conf 2>/dev/null)
+$([ ! -s awaited_slots ] || echo "synchronized_standby_slots = '$(cat awaited_slots)'")
 include '$HOLDFAST_DATA/config/postgresql.conf'
 hba_file = '$HOLDFAST_DATA/config/pg_hba.conf'
 listen_addresses = '$HOLDFAST_ADDRESS'

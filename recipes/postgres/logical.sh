@@ -6,6 +6,9 @@
 #   promotion restarts the server with those files
 #
 # A slot then continues as after a crash of the primary: it has every change that its consumer has not confirmed, and may repeat some.
+#
+# A consumer must not get a commit that a failover can undo. From version 17 it waits for the standbys. Earlier versions cannot hold
+# it back, so a failover at least continues the WAL far enough ahead that the consumer skips no later commit.
 
 RETAINING_SLOT=holdfast_retain
 HORIZON_SLOT=holdfast_horizon
@@ -15,6 +18,46 @@ USERS_SLOTS="pg_replication_slots where slot_type = 'logical' and not temporary 
     and confirmed_flush_lsn is not null and slot_name !~ '$OWN_SLOTS'"
 
 has_logical_wal() { grep -qsi '^wal_level.*logical' config/postgresql.conf altered.conf; }
+
+protect_logical_slots() {
+    if [ -s upstream ]; then
+        copy_logical_slots
+    elif [ -e promoted ] && [ ! -e promoting ] && [ ! -e pgdata/standby.signal ]; then
+        hold_back_consumers
+    fi
+}
+
+# PostgreSQL waits for all of `synchronized_standby_slots`, so that names only `acks` standbys, and others when those fall behind. It
+# concerns the slots with the option `failover`, which only an idle slot can be given. A table's first copy is left alone.
+hold_back_consumers() {
+    has_logical_wal && [ "${data_major:-0}" -ge 17 ] || return 0
+    read -r acks <"$HOLDFAST_FILES/acks"
+    earlier=$(cat awaited_slots 2>/dev/null) || earlier=
+    awaited=$(sql "select string_agg(slot_name, ',' order by slot_name) from (
+        select slot_name from pg_replication_slots left join pg_stat_replication on pid = active_pid
+        where slot_name ~ '^holdfast_[0-9]+\$' and exists (select from $USERS_SLOTS)
+        order by (state = 'streaming' and sync_priority > 0) is true desc, (flush_lag > '2 s') is true,
+            slot_name = any (string_to_array('$earlier', ',')) desc limit $acks) as chosen")
+    if [ "$awaited" != "$earlier" ]; then
+        printf %s "$awaited" >"awaited_slots.$$"
+        mv "awaited_slots.$$" awaited_slots
+        configure
+    fi
+    [ -n "$awaited" ] || return 0
+    for name in $(sql "select slot_name from $USERS_SLOTS and not failover and slot_name !~ '^pg_[0-9]+_sync_'"); do
+        # The change waits for the slot, so it has to get there before the consumer reconnects.
+        timeout 2 psql -XAtq -d "$LOCAL $SESSION replication=database" -c "select pg_terminate_backend(pid) from pg_stat_replication
+            where pid = (select active_pid from pg_replication_slots where slot_name = '$name')" \
+            -c "ALTER_REPLICATION_SLOT \"$name\" (FAILOVER true)" >/dev/null || true
+    done
+}
+
+# Leaves at least one whole segment between the old primary's WAL that this member has and the next commit.
+outrun_consumers() {
+    has_logical_wal && [ "${data_major:-0}" -lt 17 ] || return 0
+    sql "select pg_create_restore_point('holdfast'), pg_switch_wal() from generate_series(1, 2)
+        where exists (select from $USERS_SLOTS)" >/dev/null
+}
 
 # A standby's copy is a few seconds old, and the primary's slot may have released catalog rows since.
 hold_catalog_horizon() {

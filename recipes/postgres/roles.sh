@@ -10,6 +10,7 @@ probe() {
         state=$(printf '%s\n' "$state" | tail -n 1)
         case $state in role=*) ;; *) fail "replaying WAL" ;; esac
         ! needs_other_limits "$state" || state="$state restart=true"
+        case $state in role=replica*) [ ! -s other_collations ] || state="$state refusing=true" ;; esac
         case $state in *" paused"*) state=${state%% paused*}${state#* paused} ;; esac
         echo "$state" "data_version=${data_major:-0}" "$(unarchived)"
         [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
@@ -191,12 +192,15 @@ promote() {
     fi
     touch promoting
     request_logical_slots
+    [ -s upstream ] && is_switchover=true || is_switchover=false
     end_recovery
     # Two promotions in a row can choose the same timeline number. This comment tells them apart.
     if tail -n 1 "$(history_file)" | grep -q '^[0-9]'; then
         echo "# Promoted instance $HOLDFAST_INSTANCE in term $HOLDFAST_TERM." >>"$(history_file)"
         sync "$(history_file)"
     fi
+    $is_switchover || outrun_consumers
+    hold_back_consumers
     rm -f promoting
     # Otherwise `upkeep` does this, outside the pause.
     [ ! -e pgdata/holdfast_new ] || create_accounts

@@ -20,6 +20,8 @@
 #   left        members that may no longer acknowledge commits
 #   password    the superuser's password, as the primary accepts it; `pgpass` has it for libpq (accounts.sh)
 #   logical_slots  a copy of the primary's logical slots; `loading_slots` asks for a start with them (logical.sh)
+#   awaited_slots  the slots of the standbys that get a commit before any logical consumer does (logical.sh)
+#   other_collations  the collations whose versions on this host differ from the data's (collations.sh)
 #   upgrading   exists while the server is stopped for an upgrade (upgrade.sh)
 #   aside       data that was replaced, but may have commits that no other member has
 set -eu
@@ -39,6 +41,8 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/source.sh"
 # shellcheck source=recipes/postgres/logical.sh
 . "$HOLDFAST_FILES/logical.sh"
+# shellcheck source=recipes/postgres/collations.sh
+. "$HOLDFAST_FILES/collations.sh"
 # shellcheck source=recipes/postgres/copy.sh
 . "$HOLDFAST_FILES/copy.sh"
 # shellcheck source=recipes/postgres/backup.sh

@@ -64,12 +64,12 @@ query() {
 sql() { query "$LOCAL" "$1"; }
 primary_sql() { query "$PRIMARY" "$1"; }
 
-# Runs a statement in each database of a server.
+# Runs a script in each database of a server.
 in_each_database() {
     databases=$(query "$1" "select replace(replace(datname, '\\', '\\\\'), '''', '\\''') from pg_database
         where datallowconn and datconnlimit <> -2 order by 1")
     printf '%s\n' "$databases" | while IFS= read -r database; do
-        psql -XAtq -d "$1 $SESSION dbname='$database'" -c "$2" || exit
+        printf '%s\n' "$2" | psql -XAtq -v ON_ERROR_STOP=1 -d "$1 $SESSION dbname='$database'" || exit
     done
 }
 
@@ -120,6 +120,7 @@ supervise() {
     accept_config || [ -d config ] || until [ -d config ]; do sleep 1; done
     keep_up &
     keep_ending_stuck_commits &
+    keep_checking_collations &
     while :; do
         until install_upgrade && [ -d pgdata ] && [ ! -e upgrading ] && { [ ! -e incomplete ] || [ -s upstream ]; }; do
             sleep 0.1
@@ -137,7 +138,7 @@ run_server() {
     touch pgdata/standby.signal
     carry_altered_settings
     [ ! -e leading ] || : >upstream
-    rm -f fenced_at leading accounts
+    rm -f fenced_at leading accounts awaited_slots
     [ -s upstream ] || rm -f streamed
     configure
     # A hot standby refuses to start with lower limits than its last primary's, and any other standby with logical slots. A recovery
@@ -178,7 +179,7 @@ keep_up() {
             # A new shell reads the current files.
             sh "$HOLDFAST_FILES/run.sh" upkeep || true
         fi
-        [ $((seconds % 2)) = 1 ] || [ ! -s upstream ] || ! has_logical_wal || sh "$HOLDFAST_FILES/run.sh" copy_logical_slots || true
+        [ $((seconds % 2)) = 1 ] || ! has_logical_wal || sh "$HOLDFAST_FILES/run.sh" protect_logical_slots || true
     done
 }
 

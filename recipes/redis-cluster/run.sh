@@ -5,6 +5,8 @@ set -eu
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
 . "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis/rotation.sh
+. "$HOLDFAST_FILES/rotation.sh"
 # shellcheck source=recipes/redis-cluster/passwords.sh
 . "$HOLDFAST_FILES/passwords.sh"
 # shellcheck source=recipes/redis-cluster/majority.sh
@@ -19,6 +21,7 @@ start() {
     note_secret
     config=$(server_config && user_accounts | sed 's/^/user /')
     (keep_settling_password "$HOLDFAST_FILES/hosts" &)
+    (keep_expiring_passwords &)
     (until [ -e member ]; do sleep 2; sh "$HOLDFAST_FILES/run.sh" rejoin 2>/dev/null || true; done &)
     (until sh "$HOLDFAST_FILES/run.sh" meet_moved_nodes >/dev/null 2>&1; do sleep 1; done &)
     (watch_majority &)

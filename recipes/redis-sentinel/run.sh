@@ -11,6 +11,8 @@ case $REDISCLI_AUTH in *"
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
 . "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis/rotation.sh
+. "$HOLDFAST_FILES/rotation.sh"
 # shellcheck source=recipes/redis-cluster/passwords.sh
 . "$HOLDFAST_FILES/passwords.sh"
 
@@ -102,6 +104,7 @@ start() {
     fi
     (watch_isolation &)
     (keep_settling_password "$HOLDFAST_FILES/peers" &)
+    (keep_expiring_passwords &)
     exec $SERVER "$HOLDFAST_DATA/server.conf"
 }
 

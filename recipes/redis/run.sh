@@ -19,6 +19,8 @@ set -eu
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
 . "$HOLDFAST_FILES/aside.sh"
+# shellcheck source=recipes/redis/rotation.sh
+. "$HOLDFAST_FILES/rotation.sh"
 
 SECRET_PASSWORD=$REDISCLI_AUTH
 use_password() { [ ! -s password ] || REDISCLI_AUTH=$(cat password); }
@@ -71,6 +73,7 @@ start() {
     touch restarted
     rm -f leading
     keep_marking &
+    keep_expiring_passwords &
     exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" <<END
 $config
 END

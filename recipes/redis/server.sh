@@ -101,6 +101,7 @@ server_config() {
             "tls-cert-file $(quoted "$TLS_CERTIFICATE")" "tls-key-file $(quoted "$TLS_KEY")" "tls-ca-cert-file $(quoted "$TLS_CA")"
     fi
     user_names >users
+    note_user_passwords
     user_rules | sed 's/^/user /'
 }
 
@@ -108,7 +109,10 @@ user_names() { printf '%s\n' "$PARAMETER_USERS" | cut -d ' ' -f 1; }
 
 user_rules() {
     printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
-        [ -z "$name" ] || printf '%s\n' "$name on resetpass $(quoted ">$(printenv "$variable")") ~* &* +@all -@admin +role"
+        [ -n "$name" ] || continue
+        previous=$(previous_password "$name")
+        passwords="$(quoted ">$(printenv "$variable")")${previous:+ $(quoted ">$previous")}"
+        printf '%s\n' "$name on resetpass $passwords ~* &* +@all -@admin +role"
     done
 }
 
@@ -118,9 +122,12 @@ run_all() {
     ! printf '%s\n' "$replies" | grep -qvxE '(OK)?' || fail "the server has refused a change of its users"
 }
 
+apply_users() { user_rules | sed 's/^/acl setuser /' | run_all; }
+
 # Applies the declared users and the certificates. Only the connections of a user that was removed end.
 apply_secrets() {
-    user_rules | sed 's/^/acl setuser /' | run_all
+    note_user_passwords
+    apply_users
     user_names >users.new
     { grep -vxFf users.new users || true; } | while read -r name; do [ -z "$name" ] || redis acl deluser "$name" >/dev/null; done
     mv users.new users

@@ -53,6 +53,14 @@ class OnlineChanges:
 
         return until("the change is complete", stable)
 
+    def expire_previous_password(self, password: str) -> None:
+        self.assertTrue(self.accepts("app", password))
+        files = [self.service.home(m) / "data/user_passwords/app.previous" for m in self.service.members()]
+        for file in files:
+            os.utime(file, (0, 0))
+        until("the previous password has expired", lambda: not any(file.exists() for file in files))
+        self.assertTrue(self.accepts("app", AWKWARD))
+
     def test_changes_restart_nothing(self) -> None:
         self.deploy(3)
         deployment = self.deployment
@@ -74,6 +82,8 @@ class OnlineChanges:
             deployment.set_secret(secret, AWKWARD)
             version = self.await_version(version)
             until(f"{user} has its new password", lambda user=user: self.accepts(user, AWKWARD))
+            if user == "app" and self.recipe != "postgres":
+                self.expire_previous_password(old)
             self.assertRaises(Failure, self.ask, service.primary(), user, old)
 
         # A certificate without its key reaches no client, and is tried again with the key.

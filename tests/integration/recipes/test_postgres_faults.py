@@ -42,6 +42,22 @@ class FaultsTest(PostgresCase):
         for replica in replicas:
             self.assertEqual(len(list(self.data(replica).glob("aside/*/PG_VERSION"))), 1)
 
+    def test_other_collation_version_keeps_standbys_from_serving_until_the_indexes_are_rebuilt(self) -> None:
+        service = self.start()
+        self.query("create collation german (provider = icu, locale = 'de', version = '1.0')")
+        self.query("create table names (name text collate german primary key); insert into names values ('ä')")
+        file = "select pg_relation_filenode('names_pkey')"
+        before = self.query(file)
+        with contextlib.closing(self.connect()) as session:
+            # The rebuild waits for this transaction.
+            session.query("begin; insert into names values ('b')")
+            until("no standby is ready", lambda: [m.state for m in service.members()].count("ready") == 1)
+            self.assert_nothing_lost()
+            session.query("commit")
+        service.settle()
+        self.assertNotEqual(self.query(file), before)
+        self.assertNotIn("1.0", self.on_all("select collversion from pg_collation where collname = 'german'"))
+
     def crash_with_savepoints(self, everything: bool) -> None:
         service = self.service
         with contextlib.closing(self.connect()) as session:

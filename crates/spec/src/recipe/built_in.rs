@@ -11,11 +11,14 @@ macro_rules! recipe {
 
 pub const RECIPES: [BuiltIn; 5] = [
     recipe!("postgres": "recipe.toml", "run.sh", "server.sh", "config.sh", "roles.sh", "copy.sh", "backup.sh", "upgrade.sh",
-        "stream.sh", "relocate.sh", "accounts.sh", "logical.sh", "source.sh", "pooler.sh", "client.sh"),
-    recipe!("mariadb": "recipe.toml", "run.sh", "backup.sh", "copy.sh", "events.sh", "watch.sh", "stream.sh", "client.sh"),
-    recipe!("redis": "recipe.toml", "run.sh", "server.sh", "aside.sh", "client.sh"),
-    recipe!("redis-sentinel": "recipe.toml", "run.sh", "server.sh", "aside.sh", "passwords.sh", "sentinel.sh", "client.sh"),
-    recipe!("redis-cluster": "recipe.toml", "run.sh", "server.sh", "aside.sh", "passwords.sh", "majority.sh", "client.sh"),
+        "stream.sh", "relocate.sh", "accounts.sh", "logical.sh", "collations.sh", "source.sh", "pooler.sh", "client.sh"),
+    recipe!("mariadb": "recipe.toml", "run.sh", "backup.sh", "copy.sh", "events.sh", "watch.sh", "rotation.sh", "stream.sh",
+        "client.sh"),
+    recipe!("redis": "recipe.toml", "run.sh", "server.sh", "aside.sh", "rotation.sh", "client.sh"),
+    recipe!("redis-sentinel": "recipe.toml", "run.sh", "server.sh", "aside.sh", "rotation.sh", "passwords.sh",
+        "sentinel.sh", "client.sh"),
+    recipe!("redis-cluster": "recipe.toml", "run.sh", "server.sh", "aside.sh", "rotation.sh", "passwords.sh",
+        "majority.sh", "client.sh"),
 ];
 
 /// Earlier versions of these recipes can lose data, so the cluster updates the services that run them.
