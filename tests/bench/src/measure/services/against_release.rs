@@ -12,7 +12,7 @@ use super::fleet::{Fleet, SERVICE, SITES};
 use super::scale::{Event, FACTOR, INSTANCES_PER_HOST, cpu_ms_per_event};
 use super::shards::{INSTANCES, Subscriber, time_failovers};
 use crate::measure::release::compare;
-use crate::report::Section;
+use crate::report::{Section, row};
 use crate::{Options, progress};
 
 /// An update of more instances is timed until this many have restarted.
@@ -30,17 +30,14 @@ struct Results {
 /// Measures each build at each size on a new cluster.
 pub async fn run(options: &Options) -> anyhow::Result<Section> {
     let released = options.released.clone().context("this part needs --released")?;
-    let mut rows = Vec::new();
-    for shards in [1, options.shards * FACTOR] {
+    let fleet_shards = options.shards * FACTOR;
+    let mut rows = vec![row("size of the fleet", "shards", fleet_shards.into())];
+    for shards in [1, fleet_shards] {
         let both = [
             measure(options, None, shards).await?,
             measure(options, Some(released.clone()), shards).await?,
         ];
-        let size = if shards == 1 {
-            "one shard".to_owned()
-        } else {
-            format!("{shards} shards")
-        };
+        let size = if shards == 1 { "one shard" } else { "the fleet" };
         let failovers_ms = both.each_ref().map(|results| results.failovers_ms.clone());
         rows.extend(compare(&format!("failover in {size}"), "ms", &failovers_ms));
         let updates_s = both.each_ref().map(|results| results.updates_s.clone());

@@ -58,8 +58,8 @@ struct HostState {
     ready: Arc<AtomicUsize>,
     /// Whether running instances are reported as not ready.
     unready: bool,
-    /// Whether heartbeats leave the positions as they are.
-    is_idle: bool,
+    /// While positions do not advance, that of each new report. A replica would never reach a later one of its primary.
+    idle_position: Option<u64>,
     /// How long a new incarnation needs to become ready.
     start_time: Duration,
     /// The incarnations that are not ready yet, each with the status that it will report.
@@ -136,8 +136,9 @@ impl Hosts {
 
     /// Sets whether positions advance with each heartbeat.
     pub fn set_advancing(&self, is_advancing: bool) {
+        let idle_position = (!is_advancing).then(position);
         for host in &self.hosts {
-            host.table.lock().is_idle = !is_advancing;
+            host.table.lock().idle_position = idle_position;
         }
     }
 
@@ -241,7 +242,7 @@ impl Host {
         loop {
             ticks.tick().await;
             let mut table = self.table.lock();
-            if !table.is_idle {
+            if table.idle_position.is_none() {
                 table.advance_positions();
             }
             table.send(None);
@@ -261,7 +262,7 @@ impl Host {
         };
         drop(started);
         if let Some(role) = &mut ready.role {
-            role.position = position();
+            role.position = table.idle_position.unwrap_or_else(position);
         }
         let (space, instance) = key;
         let mut facts = table
@@ -351,7 +352,7 @@ impl HostState {
                 addresses: launch.ports.into_iter().map(port).collect(),
                 role: (order.group.as_ref())
                     .filter(|_| state == ProcessState::ProcessRunning)
-                    .map(role_status),
+                    .map(|group| role_status(group, self.idle_position.unwrap_or_else(position))),
                 ..InstanceFact::default()
             });
         }
@@ -470,7 +471,7 @@ fn position() -> u64 {
 }
 
 /// The probe result of an instance that has carried out its assignment.
-fn role_status(group: &GroupAssignment) -> RoleStatus {
+fn role_status(group: &GroupAssignment, position: u64) -> RoleStatus {
     let (role, action) = match group.action() {
         RoleAction::RolePromote => ("primary", group.action()),
         RoleAction::RoleFollow => ("replica", group.action()),
@@ -482,7 +483,7 @@ fn role_status(group: &GroupAssignment) -> RoleStatus {
         action: action as i32,
         term: group.term,
         round: group.round,
-        position: position(),
+        position,
         linked: true,
         ..RoleStatus::default()
     }
