@@ -45,7 +45,9 @@ class FaultsTest(PostgresCase):
     def test_other_collation_version_keeps_standbys_from_serving_until_the_indexes_are_rebuilt(self) -> None:
         service = self.start()
         self.query("create collation german (provider = icu, locale = 'de', version = '1.0')")
-        self.query("create table names (name text collate german primary key); insert into names values ('ä')")
+        self.query(
+            "create table names (name text collate german primary key); insert into names values ('ä')"
+        )
         file = "select pg_relation_filenode('names_pkey')"
         before = self.query(file)
         with contextlib.closing(self.connect()) as session:

@@ -43,6 +43,7 @@ class PasswordTest(RecipeTest):
         service.command("switchover", "--shard", 0)
         service.settle()
         self.load.stop()
+        service.await_replication()
         old = service.primary()
         service.kill_host(old)
         service.await_failover(old)
