@@ -71,7 +71,9 @@ for name in "${names[@]}"; do
         lineage-unchecked) tiers=("") workloads=(--workloads lineage) ;;
         wrong-clock-trusted) tiers=("") workloads=(--workloads clocks) ;;
         promoted-unfenced | restart-trusted | laggard-promoted) tiers=() tests=(planner components::tests) ;;
-        primary-stopped-early | backlog-forgotten | shard-removed-early | attach-overwrites) tiers=() tests=(planner ledger_model) ;;
+        primary-stopped-early | backlog-forgotten | shard-removed-early | abandoned-again | attach-overwrites)
+            tiers=() tests=(planner ledger_model)
+            ;;
         decoded-unchecked) tiers=() tests=(etcd check::encoded::tests) ;;
     esac
     if [ ${#tests[@]} -gt 0 ]; then

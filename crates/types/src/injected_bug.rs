@@ -118,6 +118,8 @@ injected_bugs! {
     BacklogForgotten = "backlog-forgotten",
     /// The removal of a shard is final before its instances have stopped, so an abort brings it back empty.
     ShardRemovedEarly = "shard-removed-early",
+    /// A shard whose forced removal was just taken back can be abandoned again without force.
+    AbandonedAgain = "abandoned-again",
     /// A volume can be attached to an instance that a primary then overwrites.
     AttachOverwrites = "attach-overwrites",
     /// A node keeps trusting its copy of the access policy although it cannot confirm it.

@@ -76,6 +76,9 @@ fn abandoned(old: &Target<'_>, new: &Target<'_>, group: &GroupState<'_>) -> Opti
 
 /// After a removal has been taken back, the instances hold no ordinals until the planner's next step has revived them.
 fn abandoned_again(old: &Target<'_>, new: &Target<'_>, group: &GroupState<'_>) -> Option<Hazard> {
+    if injected_bug::is_enabled(InjectedBug::AbandonedAgain) {
+        return None;
+    }
     let is_returning = group.record?.is_being_abandoned()
         && old.wants(&group.id)
         && group.instances.iter().any(|one| one.has_pinned_data());
