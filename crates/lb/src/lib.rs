@@ -36,6 +36,7 @@ mod hold;
 mod idempotent;
 mod instance;
 mod instance_socket;
+mod isolation;
 mod journal;
 mod listeners;
 mod load;

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::cache::EndpointCache;
+use crate::isolation;
 use crate::proxy::Proxy;
 use crate::table::RoutingTable;
 
@@ -31,9 +32,35 @@ pub struct EndpointWatcher {
 impl EndpointWatcher {
     /// Watches the service until the future is dropped.
     pub async fn follow(&self, client: &Client, service: &ServiceName) {
+        let (is_stale, staleness) = watch::channel(false);
+        // They share one task, so that a check cannot overwrite what the watch has just applied.
+        tokio::join!(
+            self.keep_watching(client, service, &is_stale),
+            self.check_while_stale(staleness)
+        );
+    }
+
+    async fn check_while_stale(&self, mut staleness: watch::Receiver<bool>) {
+        loop {
+            if *staleness.borrow_and_update() {
+                let checks = Box::pin(isolation::check_primaries(&self.proxy));
+                tokio::select! {
+                    biased;
+                    _ = staleness.changed() => continue,
+                    () = checks => {}
+                }
+            }
+            if staleness.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn keep_watching(&self, client: &Client, service: &ServiceName, is_stale: &watch::Sender<bool>) {
         let mut last_error = String::new();
         loop {
-            let watched = self.watch(client, service, &mut last_error).await;
+            let watched = self.watch(client, service, &mut last_error, is_stale).await;
+            is_stale.send_if_modified(|is_stale| !std::mem::replace(is_stale, true));
             self.proxy.metrics.controller_connected.set(0);
             let delay = match &watched {
                 _ if last_error.is_empty() => FIRST_RETRY_DELAY,
@@ -55,6 +82,7 @@ impl EndpointWatcher {
         client: &Client,
         service: &ServiceName,
         last_error: &mut String,
+        is_stale: &watch::Sender<bool>,
     ) -> Result<(), holdfast_client::Error> {
         let mut stream = Box::pin(client.watch_endpoints_with_unknown(service)).await?;
         // A delta is relative to the previous message of this stream, which may be older than the cache. Such
@@ -71,6 +99,7 @@ impl EndpointWatcher {
                     streamed.apply(&change);
                     if self.apply(&streamed.latest) {
                         lagging = None;
+                        is_stale.send_replace(false);
                     }
                 }
             }

@@ -40,7 +40,12 @@ impl Drop for Controller {
 impl Cluster {
     /// Starts a controller.
     pub async fn serve(&self, net: &dyn Net) -> Controller {
-        let listen = net.listen("127.0.0.1:0").await.expect("a free port");
+        self.serve_at(net, "127.0.0.1:0").await
+    }
+
+    /// Starts a controller at an address.
+    pub async fn serve_at(&self, net: &dyn Net, address: &str) -> Controller {
+        let listen = net.listen(address).await.expect("a free port");
         let address = listen.local_address();
         let serving = Server::builder()
             .add_service(EndpointsServer::new(self.clone()))

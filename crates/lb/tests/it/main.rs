@@ -9,6 +9,7 @@ mod draining;
 mod failures;
 mod grpc;
 mod http;
+mod isolation;
 mod load;
 mod monitoring;
 mod restart;

@@ -100,14 +100,14 @@ impl Fixture {
 }
 
 /// Returns `None` if the connection is closed.
-async fn next_byte(connection: &mut Connection) -> Option<u8> {
+pub async fn next_byte(connection: &mut Connection) -> Option<u8> {
     timeout(TIMEOUT, connection.read_u8())
         .await
         .expect("in time")
         .ok()
 }
 
-async fn is_open(connection: &mut Connection) -> bool {
+pub async fn is_open(connection: &mut Connection) -> bool {
     connection.write_u8(b'?').await.is_ok() && next_byte(connection).await == Some(b'?')
 }
 
