@@ -5,8 +5,6 @@
 #   copied  exists once the member has had the shard's data; until then its priority keeps Sentinel from electing it
 #   listed  the address at which most Sentinels know that they can elect it
 set -eu
-case $REDISCLI_AUTH in *"
-"*) echo "nutcracker cannot use a password with a line break; set the secret without one" >&2 && exit 1 ;; esac
 # shellcheck source=recipes/redis/server.sh
 . "$HOLDFAST_FILES/server.sh"
 # shellcheck source=recipes/redis/aside.sh
@@ -16,6 +14,8 @@ case $REDISCLI_AUTH in *"
 # shellcheck source=recipes/redis-cluster/passwords.sh
 . "$HOLDFAST_FILES/passwords.sh"
 
+case $REDISCLI_AUTH in *"
+"*) fail "nutcracker cannot use a password with a line break inside it; set the secret without one" ;; esac
 address=$(resolve "$HOLDFAST_ADDRESS")
 me="$address $PORT"
 shard=shard-$HOLDFAST_SHARD

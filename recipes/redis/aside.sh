@@ -18,9 +18,10 @@ track_data() {
 
 # The manifest changes whenever Redis begins another file.
 hold_data() {
-    [ -d appendonlydir ] && ! cmp -s appendonlydir/*.manifest held/*.manifest || return 0
+    aof=$(setting appenddirname appendonlydir)
+    [ -d "$aof" ] && ! cmp -s "$aof"/*.manifest held/*.manifest || return 0
     rm -rf held.new
-    cp -al appendonlydir held.new && release_data && mv held.new held
+    cp -al "$aof" held.new && release_data && mv held.new held
 }
 
 release_data() { rm -rf held; }

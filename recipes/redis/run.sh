@@ -74,7 +74,8 @@ start() {
     rm -f leading
     keep_marking &
     keep_expiring_passwords &
-    exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" <<END
+    exec $SERVER - --replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT" --replica-announce-ip "$HOLDFAST_ADDRESS" \
+        --replica-serve-stale-data yes <<END
 $config
 END
 }
@@ -143,9 +144,16 @@ probe() {
     track_data "$state" || true
 }
 
+# A fenced member counts as stale, and has to answer the probe and the hooks all the same. Takes yes or no, and does
+# nothing unless the settings forbid stale data.
+serve_stale_data() {
+    ! grep -Eqsix '(replica|slave)-serve-stale-data no' settings || redis config set replica-serve-stale-data "$1" >/dev/null
+}
+
 # A hook can begin before `start` has created `restarted`. Once the server responds, it has.
 take_role() {
     unblock
+    serve_stale_data yes
     redis ping >/dev/null
     rm -f restarted switching upstream_position
 }
@@ -153,6 +161,7 @@ take_role() {
 fence() {
     rm -f leading
     unblock
+    serve_stale_data yes
     redis replicaof "$HOLDFAST_ADDRESS" "$FENCE_PORT"
     # The successor in a switchover gets all writes.
     [ ! -e switching ] || release_data
@@ -177,6 +186,7 @@ follow() {
     fi
     choose_password "$PRIMARY_HOST" "$PRIMARY_PORT"
     redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"
+    serve_stale_data no
 }
 
 # The server accepts both passwords until the other scripts have the new one. Open connections stay.

@@ -121,6 +121,9 @@ pub struct Test {
     pub change: Option<String>,
     /// Parameters that `validate` must reject, as TOML.
     pub invalid: Option<String>,
+    /// Parameters that could get in the way of a failover, each as TOML. Those that the recipe accepts must work together.
+    #[serde(default)]
+    pub options: Vec<String>,
 }
 
 impl Recipe {

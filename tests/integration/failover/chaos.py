@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.compat.harness import Failure, output, until
-from tests.integration.databases import Database
+from tests.integration.databases import Address, Database
 from tests.integration.failover.cluster import Cluster, Group
 from tests.integration.failover.hosts import Host, Network, log, send_signal
 from tests.integration.failover.users import other_users, without_free_connections
@@ -207,6 +207,24 @@ class Run:
         with self.cluster.database(self.cluster.listener) as connection:
             self.history.write("without-controllers", connection)
 
+    def cut_with_balancer(self, group: Group) -> None:
+        """A load balancer that is cut off together with the primary stops reading from it."""
+        for host in [*self.cluster.controllers, *(replica.host for replica in group.replicas)]:
+            host.cut([group.primary.host])
+            host.cut_from_clients()
+        start = time.monotonic()
+
+        def reads(address: Address) -> bool:
+            with contextlib.suppress(OSError), self.cluster.database(address, timeout=3) as connection:
+                return connection.is_primary()
+            return False
+
+        def is_withdrawn() -> bool:
+            return not reads(self.cluster.listener) and reads(group.primary.address)
+
+        until("the listener has withdrawn the primary", is_withdrawn, FAILOVER_DEADLINE_S, 1)
+        log(f"  withdrawn within {time.monotonic() - start:.0f} s")
+
     def lose_two(self, group: Group, fault: str) -> None:
         """The last replica is not promoted, because it may lack acknowledged writes."""
         lost, survivor = self.random.sample(group.replicas, 2)
@@ -314,6 +332,7 @@ SCENARIOS: dict[str, Callable[[Run, Group], None]] = {
     "silence-agent": Run.silence_agent,
     "switchover": Run.switch_over,
     "kill-controllers": Run.kill_controllers,
+    "cut-with-balancer": Run.cut_with_balancer,
     "cut-two": partial(Run.lose_two, fault="cut"),
     "kill-two": partial(Run.lose_two, fault="kill-host"),
     "reconfigure": Run.reconfigure,

@@ -98,6 +98,12 @@ class Host:
     def cut(self, peers: Iterable[Host] = (), inbound: bool = True, outbound: bool = True) -> None:
         """Silently drops the packets from and to these hosts; by default, all others and the clients."""
         others = ", ".join(peer.address for peer in peers) or f"{SUBNET}.0/24"
+        self.drop_packets(others, inbound, outbound)
+
+    def cut_from_clients(self) -> None:
+        self.drop_packets(CLIENT_ADDRESS, inbound=True, outbound=True)
+
+    def drop_packets(self, others: str, inbound: bool, outbound: bool) -> None:
         links = [(others, self.address)] * inbound + [(self.address, others)] * outbound
         rules = [f"add rule bridge chaos cuts ip saddr {{ {a} }} ip daddr {{ {b} }} drop\n" for a, b in links]
         output("nft", "-f", "-", stdin="".join(rules))

@@ -66,6 +66,12 @@ class ChaosTest(unittest.TestCase):
         result = self.chaos("postgres", 3, "kill-process", "kill-host", "cut-controllers", "kill-two")
         self.assertEqual(result.returncode, 0, result.stdout)
 
+    def test_primary_that_is_cut_off_with_its_load_balancer_stops_serving_reads(self):
+        for recipe in ["redis", "postgres", "mariadb"]:
+            with self.subTest(recipe):
+                result = self.chaos(recipe, 0, "cut-with-balancer")
+                self.assertEqual(result.returncode, 0, result.stdout)
+
     def test_administration_loses_no_write(self):
         faults = ["kill-host", "reconfigure", "long-transaction", "stale-disk", "stale-disk-after-outage"]
         faults.append("exhausted-connections")

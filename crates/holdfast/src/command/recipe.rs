@@ -2,6 +2,9 @@
 
 mod cluster;
 mod combination;
+mod hook_killer;
+mod invariants;
+mod rules;
 mod scenario;
 mod service_file;
 mod steps;

@@ -117,12 +117,12 @@ impl Cluster {
             kubeconfig,
             frozen: Vec::new(),
         };
-        cluster.start_agents()?;
+        cluster.start_agents(None)?;
         Ok(cluster)
     }
 
     /// Starts the agents that are not running. Each has a loopback address of its own.
-    fn start_agents(&mut self) -> io::Result<()> {
+    fn start_agents(&mut self, except: Option<&str>) -> io::Result<()> {
         let network = std::process::id() % 250 + 1;
         for (index, agent) in self
             .agents
@@ -131,6 +131,9 @@ impl Cluster {
             .filter(|(_, agent)| agent.is_none())
         {
             let name = format!("host-{}", index + 1);
+            if except == Some(&name) {
+                continue;
+            }
             let driver = match &self.kubeconfig {
                 Some(path) => [
                     "--kubernetes".to_owned(),
@@ -180,7 +183,28 @@ impl Cluster {
             // The command ends with its Pod.
             let _ = self.run_in_pod(id, "kill -KILL -1").await;
         }
-        self.start_agents().map_err(|error| error.to_string())
+        self.start_agents(None).map_err(|error| error.to_string())
+    }
+
+    /// Brings back all hosts but a member's.
+    pub fn power_on_except(&mut self, member: &v1::MemberInfo) -> Result<(), String> {
+        let started = self.start_agents(Some(&member.host_name));
+        started.map_err(|error| error.to_string())
+    }
+
+    /// Whether the instances are processes of this machine.
+    pub fn is_local(&self) -> bool {
+        self.kubeconfig.is_none()
+    }
+
+    /// The volume of a member of the only service.
+    pub fn volume(&self, member: &v1::MemberInfo) -> Result<PathBuf, String> {
+        let suffix = format!("-{}", member.instance.as_ref().map_or(0, |instance| instance.id));
+        let instances = self.directory.join(&member.host_name).join("instances");
+        let mut entries = fs::read_dir(instances).into_iter().flatten().flatten();
+        let home = entries.find(|entry| entry.file_name().to_string_lossy().ends_with(&suffix));
+        home.map(|home| home.path().join("data"))
+            .ok_or(format!("{} has no volume", member.name))
     }
 
     async fn run_in_pod(&self, instance: u64, script: &str) -> Result<String, String> {
@@ -209,7 +233,7 @@ impl Cluster {
         let hosts = (1..=self.agents.len()).map(|number| format!("host-{number}"));
         let hosts: Vec<PathBuf> = hosts
             .filter(|name| host.is_none_or(|host| host == name))
-            .map(|name| self.directory.join(name))
+            .map(|name| self.directory.join(name).join("instances"))
             .collect();
         while kill_processes_in(&hosts) {
             sleep(POLL_INTERVAL).await;
@@ -287,20 +311,21 @@ impl Cluster {
     }
 }
 
-/// Kills the instances and hooks of some hosts, which work in their directories. Returns whether there were any.
-fn kill_processes_in(hosts: &[PathBuf]) -> bool {
-    let is_instance = |pid: &u32| {
-        let directory = fs::read_link(format!("/proc/{pid}/cwd"));
-        directory.is_ok_and(|directory| {
-            hosts
-                .iter()
-                .any(|host| directory.starts_with(host.join("instances")))
-        })
+/// The processes that work in these directories, as instances and hooks do in theirs.
+pub fn processes_in(directories: &[PathBuf]) -> Vec<u32> {
+    let is_inside = |pid: &u32| {
+        let own = fs::read_link(format!("/proc/{pid}/cwd"));
+        own.is_ok_and(|own| directories.iter().any(|directory| own.starts_with(directory)))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter(is_instance)
-        .filter(|pid| process::signal(*pid, process::KILL).is_ok())
+    pids.filter(is_inside).collect()
+}
+
+/// Returns whether there were any.
+fn kill_processes_in(directories: &[PathBuf]) -> bool {
+    let pids = processes_in(directories).into_iter();
+    pids.filter(|pid| process::signal(*pid, process::KILL).is_ok())
         .count()
         > 0
 }

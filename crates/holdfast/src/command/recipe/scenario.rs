@@ -12,8 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::cluster::{self, Cluster};
 use super::combination::{Fields, SPARE_HOSTS};
+use super::rules::Step;
 use super::service_file::ServiceFile;
-use super::steps::{Outcome, Run, Step};
+use super::steps::{Outcome, Run};
 use super::writer::Writer;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Severity, Text, cell, time};

@@ -1,4 +1,4 @@
-//! The steps of `holdfast recipe test`, and the checks after each.
+//! Takes the steps of `holdfast recipe test`, and checks the group after each.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::Cluster;
 use super::combination::{Fields, Sequence};
+use super::invariants;
+use super::rules::{SEQUENCE_HOOKS, SEQUENCE_RULE, STEPS, Step};
 use super::service_file::{SECRET, ServiceFile};
 use super::writer::Writer;
 use crate::failure::{Failure, Result};
@@ -21,76 +23,6 @@ use crate::output::{count, time};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of new writes that show that a group accepts them again.
 const PROOF_WRITES: usize = 3;
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Step {
-    Bootstrap,
-    Switchover,
-    Failover,
-    BusyFailover,
-    Restart,
-    PowerLoss,
-    Reconfigure,
-    InvalidConfiguration,
-    Backup,
-    Restore,
-    Drill,
-    /// A random sequence, with its seed.
-    #[serde(untagged)]
-    Sequence(u64),
-}
-
-/// Each step, with the hooks that it exercises and their rule.
-const STEPS: [(Step, &str, &str); 11] = [
-    (
-        Step::Bootstrap,
-        "bootstrap, follow",
-        "all members become ready, and only the primary accepts writes",
-    ),
-    (
-        Step::Switchover,
-        "fence, promote, follow",
-        "no write is lost, and the old primary accepts no more",
-    ),
-    (
-        Step::Failover,
-        "fence, promote, follow",
-        "a replica takes over, and the old primary rejoins",
-    ),
-    (
-        Step::BusyFailover,
-        "fence, promote, follow",
-        "other users' queries, locks and administration neither delay a failover nor cost a write",
-    ),
-    (Step::Restart, "follow", "a rolling restart loses no write"),
-    (
-        Step::PowerLoss,
-        "fence, promote, follow",
-        "the group returns by itself, with the writes that it had",
-    ),
-    (
-        Step::Reconfigure,
-        "validate, reconfigure",
-        "a change takes effect, and leaves no restart pending",
-    ),
-    (
-        Step::InvalidConfiguration,
-        "validate",
-        "an invalid change is rejected before it reaches a member",
-    ),
-    (Step::Backup, "dump", "a backup completes"),
-    (
-        Step::Restore,
-        "load",
-        "a restored service has the writes from before the backup",
-    ),
-    (Step::Drill, "load, check", "a restore drill passes"),
-];
-
-const SEQUENCE_HOOKS: &str = "all";
-const SEQUENCE_RULE: &str =
-    "no combination of changes loses a write, and the group then serves again by itself";
 
 #[derive(Serialize)]
 pub struct Outcome {
@@ -101,7 +33,7 @@ pub struct Outcome {
     pub result: &'static str,
     pub duration_ms: u64,
     pub error: String,
-    /// What a sequence has done, with each refusal.
+    /// What the step has done, if that varies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub actions: Vec<String>,
 }
@@ -121,24 +53,12 @@ pub struct Run<'a> {
     pub backup: Option<(String, BTreeSet<u64>)>,
     /// What the step is waiting for.
     pub awaited: String,
-    /// What the current sequence has done.
+    /// See [`Outcome::actions`].
     pub actions: Vec<String>,
     /// The fields that sequences edit, as they were at first.
     pub first_fields: Fields,
     /// The same, as they were applied last.
     pub fields: Fields,
-}
-
-impl Step {
-    pub fn name(self) -> String {
-        if let Step::Sequence(seed) = self {
-            return format!("sequence {seed}");
-        }
-        crate::output::json(&self)
-            .as_str()
-            .unwrap_or_default()
-            .replace('_', " ")
-    }
 }
 
 impl Run<'_> {
@@ -210,11 +130,15 @@ impl Run<'_> {
                 .ok_or(format!("{found} of {hosts} agents have attached"))
         };
         self.until(attached).await;
+        self.set_secret(password).await
+    }
 
+    pub async fn set_secret(&self, password: &str) -> Verdict {
         let path = self.cluster.directory.join("cluster").join(SECRET);
         let written = std::fs::File::options()
             .write(true)
-            .create_new(true)
+            .create(true)
+            .truncate(true)
             .mode(0o600)
             .open(&path);
         written
@@ -228,7 +152,15 @@ impl Run<'_> {
 
     fn applies(&self, step: Step) -> bool {
         let has_replicas = self.spec.scaling.as_ref().is_some_and(|scaling| scaling.min > 1);
+        let roles = self.spec.roles.clone().unwrap_or_default();
+        let controls_hosts = has_replicas && self.cluster.is_local();
+        let mut secrets = self.spec.launch.iter().flat_map(|launch| &launch.secrets);
         match step {
+            Step::InterruptedHooks => controls_hosts && self.spec.hooks.contains_key("promote"),
+            Step::LonePrimary => controls_hosts && roles.acks > 0,
+            Step::EmptyReplicas => controls_hosts,
+            Step::NewPassword => has_replicas && secrets.any(|secret| secret.name == SECRET && secret.reload),
+            Step::Options => has_replicas && !self.test.options.is_empty(),
             Step::Bootstrap | Step::Restart | Step::PowerLoss | Step::Sequence(_) => true,
             Step::Switchover | Step::Failover => has_replicas,
             Step::BusyFailover => has_replicas && self.test.disturbs,
@@ -245,12 +177,7 @@ impl Run<'_> {
     async fn take(&mut self, step: Step) -> Verdict {
         match step {
             Step::Bootstrap => self.bootstrap().await?,
-            Step::Switchover => {
-                let group = ["--component", &self.file.component, "--shard=0"];
-                self.cluster
-                    .run(&[&["service", "switchover", "test"][..], &group].concat())
-                    .await?;
-            }
+            Step::Switchover => self.switch_over().await?,
             Step::Failover => self.fail_over().await?,
             Step::BusyFailover => self.fail_over_beside_users().await?,
             Step::Restart => drop(
@@ -262,6 +189,11 @@ impl Run<'_> {
                 self.cluster.power_off(None).await?;
                 self.cluster.power_on().await?;
             }
+            Step::InterruptedHooks => return invariants::interrupted_hooks(self).await,
+            Step::LonePrimary => invariants::lone_primary(self).await?,
+            Step::EmptyReplicas => invariants::empty_replicas(self).await?,
+            Step::NewPassword => invariants::new_password(self).await?,
+            Step::Options => invariants::options(self).await?,
             Step::Reconfigure => self.apply(&Vec::from_iter(&self.test.change)).await?,
             Step::InvalidConfiguration => self.reject_invalid().await?,
             Step::Backup => self.back_up().await?,
@@ -275,7 +207,10 @@ impl Run<'_> {
                     .map(drop);
             }
         }
-        let may_lose = matches!(step, Step::Failover | Step::BusyFailover | Step::PowerLoss);
+        let may_lose = matches!(
+            step,
+            Step::Failover | Step::BusyFailover | Step::PowerLoss | Step::EmptyReplicas | Step::Options
+        );
         self.check_group(self.test.lossless || !may_lose).await
     }
 
@@ -300,7 +235,7 @@ impl Run<'_> {
         }
     }
 
-    async fn apply(&self, changes: &[&String]) -> Verdict {
+    pub async fn apply(&self, changes: &[&String]) -> Verdict {
         self.file.write(changes)?;
         self.cluster
             .run(&["service", "apply", &self.file.path.to_string_lossy(), "--wait"])
@@ -320,7 +255,13 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn fail_over(&mut self) -> Verdict {
+    pub async fn switch_over(&self) -> Verdict {
+        let component = format!("--component={}", self.file.component);
+        let arguments = ["service", "switchover", "test", &component, "--shard=0"];
+        self.cluster.run(&arguments).await.map(drop)
+    }
+
+    pub async fn fail_over(&mut self) -> Verdict {
         let old = self.writer.members(&self.service).await?.remove(0);
         self.cluster.power_off(Some(&old)).await?;
         let replaced = async |run: &Run<'_>| {

@@ -25,6 +25,9 @@ pub struct Writer {
     /// Name of the port that clients use.
     port: String,
     environment: BTreeMap<String, String>,
+    /// The variables that get the password.
+    secret_variables: Vec<String>,
+    password: RefCell<String>,
     last_key: Cell<u64>,
     pub uses_all_shards: bool,
     pub is_paused: Cell<bool>,
@@ -41,13 +44,6 @@ impl Writer {
             .unwrap_or_default()
             .launch
             .unwrap_or_default();
-        let mut environment = launch.environment;
-        environment.extend(
-            launch
-                .secrets
-                .into_iter()
-                .map(|secret| (secret.variable, password.to_owned())),
-        );
         Writer {
             cluster,
             script,
@@ -57,13 +53,19 @@ impl Writer {
                 .first()
                 .map(|port| port.name.clone())
                 .unwrap_or_default(),
-            environment,
+            environment: launch.environment,
+            secret_variables: launch.secrets.into_iter().map(|secret| secret.variable).collect(),
+            password: RefCell::new(password.to_owned()),
             last_key: Cell::new(0),
             uses_all_shards: false,
             is_paused: Cell::new(true),
             acknowledged: RefCell::default(),
             last_error: RefCell::default(),
         }
+    }
+
+    pub fn set_password(&self, password: &str) {
+        self.password.replace(password.to_owned());
     }
 
     /// The groups that it writes to.
@@ -91,11 +93,13 @@ impl Writer {
         let (host, port) = address
             .and_then(|address| address.rsplit_once(':'))
             .ok_or("the member has no address")?;
+        let password = self.password.borrow();
         let mut command = Command::new("sh");
         command
             .arg(&self.script)
             .args(arguments)
             .envs(&self.environment)
+            .envs(self.secret_variables.iter().map(|name| (name, &*password)))
             .env("HOST", host)
             .env("PORT", port)
             .stdin(Stdio::null())
