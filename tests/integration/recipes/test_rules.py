@@ -31,7 +31,8 @@ class RulesTest(RecipeTest):
     def check(self, recipe: str, *lines: str) -> None:
         steps = self.run_recipe(recipe, *lines)
         if recipe in ["redis-sentinel", "redis-cluster"]:
-            self.assertEqual(steps.pop("busy_failover")["result"], "skipped")
+            for name in ["busy_failover", "interrupted_hooks", "lone_primary"]:
+                self.assertEqual(steps.pop(name)["result"], "skipped")
         self.assertEqual([step for step in steps.values() if step["result"] != "passed"], [], self.kept)
         self.assertIn("drill", steps)
 
@@ -76,6 +77,19 @@ class RulesTest(RecipeTest):
         self.assertEqual(steps["reconfigure"]["result"], "skipped")
         self.assertEqual((steps["restore"]["result"], steps["restore"]["hooks"]), ("failed", "load"))
         self.assertIn("lost", steps["restore"]["error"])
+
+    def test_primary_that_needs_no_replica_is_named(self) -> None:
+        self.require("redis-server")
+        with Sandbox() as sandbox:
+            recipe = sandbox.dir / "mine"
+            output(binary(), "recipe", "export", "redis", recipe)
+            client = (recipe / "client.sh").read_text()
+            (recipe / "client.sh").write_text(edit(client, "'^OK [1-9]'", "'^OK'"))
+            manifest = (recipe / "recipe.toml").read_text()
+            (recipe / "recipe.toml").write_text(edit(manifest, "lossless = true\n", ""))
+            steps = self.run_recipe(recipe, "settings.min-replicas-to-write = 0")
+        shutil.rmtree(self.kept)
+        self.assertIn("has acknowledged a write by itself", steps["lone_primary"]["error"])
 
 
 class AddressTest(RecipeTest):
