@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import unittest
 import uuid
 from contextlib import AsyncExitStack, suppress
@@ -244,6 +245,17 @@ class Flow:
     async def gamble(self, ctx):
         await ctx.run("bet", abs, random.random())
         await ctx.sleep(1.2)
+
+    @durable
+    async def dawdle(self, ctx):
+        """Blocks the event loop between the result of one step and the end of the other."""
+        deadline = asyncio.ensure_future(ctx.sleep(3600))
+        try:
+            answer = await ctx.run("ask", asyncio.sleep, 0.2, "yes")
+            time.sleep(0.3)
+            return answer
+        finally:
+            deadline.cancel()
 
     @durable
     async def race(self, ctx):
@@ -591,6 +603,9 @@ class ClusterTest(Scenarios, ClusterCase):
         tries.clear()
         await self.entities.call("flow/a", "stumble")
         self.assertEqual(tries, ["slow", "failed"])
+
+    async def test_a_busy_program_is_not_suspended_before_it_has_acted_on_a_result(self):
+        self.assertEqual(await self.entities.call("flow/a", "dawdle"), "yes")
 
     async def test_client_methods(self):
         await asyncio.to_thread(self.check_client_methods)

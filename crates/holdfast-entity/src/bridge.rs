@@ -105,6 +105,10 @@ impl Bridge {
                 self.program.finish_step(id, line);
                 Ok(())
             }
+            Op::Pong => {
+                self.program.last_pong.send_modify(|last| *last = id.max(*last));
+                Ok(())
+            }
             Op::Abandon => {
                 self.waits.lock().get(&id).inspect(|wait| wait.cancel());
                 Ok(())
@@ -149,6 +153,7 @@ impl Bridge {
         });
         let handlers = ProgramHandlers {
             pulse,
+            answers_pings: host.answers_pings,
             methods: host.methods,
             durable: host.durable,
             blocks_when_parked: host.blocks_when_parked,

@@ -47,6 +47,9 @@ pub trait Handlers: Send + Sync + 'static {
     /// Completes once the code can run. Until then the member sends no heartbeat, and so loses its shards. Only
     /// handlers that run in another process need this.
     async fn wait_until_running(&self) {}
+
+    /// Completes once handlers in another process have been able to react to the results that they were sent.
+    async fn wait_until_idle(&self) {}
 }
 
 /// The declaration of an entity type.

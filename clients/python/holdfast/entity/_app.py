@@ -206,6 +206,7 @@ class App:
                 for name, kind in self._types.items()
                 if kind.info["block_when_parked"] is not None
             },
+            answers_pings=True,
             **options,
         )
 

@@ -19,6 +19,8 @@ from ._values import to_plain
 
 #: Holds the largest state and the largest payload, even if every byte is escaped.
 MAX_LINE_BYTES = 8 << 20
+#: The iterations of the event loop in which a result reaches its handler, even through nested `gather`s.
+REACTION_ITERATIONS = 32
 
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
@@ -177,6 +179,8 @@ class Bridge:
             task.cancel()
         elif op == "live" and number in self._handlers:
             self._handlers[number][1].pop("patches", None)
+        elif op == "ping":
+            self._pong(number, REACTION_ITERATIONS)
         elif op == "execute" and not (reply := self._requests[number]).done():
             reply.set_result(_Execute(message.get("key", "")))
         elif op == "reply" and not (reply := self._requests.pop(number)).done():
@@ -186,6 +190,12 @@ class Bridge:
                 )
             else:
                 reply.set_result(message["payload"])
+
+    def _pong(self, number: int, iterations: int) -> None:
+        if iterations:
+            self._loop.call_soon(self._pong, number, iterations - 1)
+        else:
+            self.send("pong", number, {})
 
     async def _handle(self, invocation: Message) -> None:
         assert self._invoke

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// The process at the other end, with the handlers that it is running.
 pub(super) struct Program {
@@ -18,6 +18,8 @@ pub(super) struct Program {
     running: Mutex<BTreeMap<u64, Running>>,
     /// The `run` steps whose functions it is executing, by the ID of their requests.
     pub executing: Mutex<BTreeMap<u64, oneshot::Sender<Outcome>>>,
+    /// The highest ID of a ping that it has answered.
+    pub last_pong: watch::Sender<u64>,
     last_id: AtomicU64,
 }
 
@@ -49,6 +51,7 @@ impl Program {
             output,
             running: Mutex::default(),
             executing: Mutex::default(),
+            last_pong: watch::Sender::new(0),
             last_id: AtomicU64::new(0),
         }
     }
@@ -120,6 +123,7 @@ impl Drop for CancelOnDrop<'_> {
 
 pub(super) struct ProgramHandlers {
     pub pulse: Option<Pulse>,
+    pub answers_pings: bool,
     pub types: Vec<TypeInfo>,
     pub methods: Vec<String>,
     pub durable: BTreeSet<String>,
@@ -149,6 +153,21 @@ impl Handlers for ProgramHandlers {
         if let Some(pulse) = &self.pulse {
             pulse.wait().await;
         }
+    }
+
+    async fn wait_until_idle(&self) {
+        if !self.answers_pings {
+            return;
+        }
+        let id = self.program.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        // Either fails only when the bridge is ending.
+        let _ = self.program.output.send(Output::Ping { id }.line()).await;
+        let _ = self
+            .program
+            .last_pong
+            .subscribe()
+            .wait_for(|last| *last >= id)
+            .await;
     }
 
     async fn invoke(&self, mut invocation: Invocation) -> Result<Effects, HandlerError> {
@@ -207,6 +226,7 @@ mod tests {
         let program = Arc::new(Program::new(output));
         let handlers = ProgramHandlers {
             pulse: None,
+            answers_pings: false,
             types: Vec::new(),
             methods: Vec::new(),
             durable: BTreeSet::new(),

@@ -38,6 +38,8 @@ pub enum Op {
     Abandon,
     /// [`Note`], with the ID of an [`Output::Invoke`]. It has no reply.
     Note,
+    /// With the ID of an [`Output::Ping`]. It has no reply.
+    Pong,
     /// [`Request`]: returns its result.
     Result,
     /// [`Request`]: returns its progress.
@@ -73,6 +75,9 @@ pub struct Host {
     pub handler_timeout_ms: Option<u64>,
     /// The pipe for a [`Pulse`](super::pulse::Pulse).
     pub pulse: Option<PathBuf>,
+    /// Whether it knows [`Output::Ping`].
+    #[serde(default)]
+    pub answers_pings: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -315,6 +320,8 @@ pub enum Output<'a> {
     Live { id: u64 },
     /// Runs the function of the step `id`, which has this idempotency key. The program responds with [`Op::Executed`].
     Execute { id: u64, key: String },
+    /// The program responds with [`Op::Pong`] once its handlers have reacted to all earlier lines.
+    Ping { id: u64 },
     /// The invocation's result is no longer needed. That is `quiet` unless it has timed out.
     Cancel { id: u64, quiet: bool },
 }

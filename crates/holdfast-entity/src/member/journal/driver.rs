@@ -93,6 +93,8 @@ pub(super) struct State {
     awaited: BTreeSet<u32>,
     /// When a step last began, ended or was replayed.
     active_at: Option<Instant>,
+    /// Whether the handler has been able to react to everything up to then.
+    has_caught_up: bool,
 }
 
 impl State {
@@ -131,19 +133,24 @@ impl State {
         self.working > 0
     }
 
-    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
+    fn note_activity(&mut self) {
         self.active_at = Some(Instant::now());
+        self.has_caught_up = false;
+    }
+
+    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
+        self.note_activity();
         self.replay.claim(asked, is_durable)
     }
 
     pub(super) fn enter(&mut self, awaited: Option<u32>) {
-        self.active_at = Some(Instant::now());
+        self.note_activity();
         self.working += usize::from(awaited.is_none());
         self.awaited.extend(awaited);
     }
 
     pub(super) fn leave(&mut self, awaited: Option<u32>) {
-        self.active_at = Some(Instant::now());
+        self.note_activity();
         match awaited {
             Some(number) => drop(self.awaited.remove(&number)),
             None => self.working -= 1,
@@ -341,7 +348,9 @@ impl Journal {
                 continue;
             }
             let suspension_time = self.state.lock().suspension_time();
+            let has_caught_up = self.state.lock().has_caught_up;
             match suspension_time {
+                Some(_) if !has_caught_up => self.let_handler_catch_up().await,
                 Some(time) if time <= Instant::now() => {
                     return Some(Interruption::Suspended(
                         self.state.lock().awaited.iter().copied().collect(),
@@ -364,6 +373,22 @@ impl Journal {
             }
         }
         None
+    }
+
+    /// Starts the delay before a suspension only once the handler has seen all its results. A busy program may be about to act on one,
+    /// and if it were suspended for its other steps, nothing would wake it until one of those ends.
+    async fn let_handler_catch_up(&self) {
+        let active_at = self.state.lock().active_at;
+        tokio::select! {
+            biased;
+            () = self.runtime.handlers.wait_until_idle() => {}
+            () = self.work.notified() => return,
+        }
+        let mut state = self.state.lock();
+        if state.active_at == active_at {
+            state.note_activity();
+            state.has_caught_up = true;
+        }
     }
 
     /// Opens the invocation without a step.
