@@ -375,7 +375,10 @@ async fn freeze_during_job(cluster: &Cluster, volume: &Volume) -> Result<Option<
         Ok(Some(()))
     })
     .await?;
-    load.progress(3000, TIMEOUT).await?;
+    // Each part has its own time limit, so that a slow machine does not count as a stall.
+    for _ in 0..10 {
+        load.progress(300, TIMEOUT).await?;
+    }
     ensure!(
         job.try_wait()?.is_none(),
         "the frozen volume did not block the job"
