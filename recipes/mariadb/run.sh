@@ -177,8 +177,9 @@ run_server() {
     if [ ! -d db ]; then
         [ "$(cat "$HOLDFAST_FILES/acks")" = 0 ] || check_password
         rm -rf db.new
+        # A new data directory that is closed without a flush cannot be opened.
         mariadb-install-db --defaults-file="$PWD/started.cnf" --basedir="$BASE" --datadir="$PWD/db.new" --skip-test-db \
-            --auth-root-socket-user="$(id -un)" >/dev/null
+            --auth-root-socket-user="$(id -un)" --innodb-fast-shutdown=1 >/dev/null
         mv db.new db
     fi
     [ ! -d aside ] || find aside -type f -mmin +$((${PARAMETER_KEEP_DISCARDED_DAYS:-7} * 24 * 60)) -exec rm {} +
@@ -275,9 +276,10 @@ user_statements() {
     printf '%s\n' "$PARAMETER_USERS" | while read -r name variable; do
         [ -n "$name" ] || continue
         current=$(quoted "$(printenv "$variable")") previous=$(previous_password "$name")
-        identity="by $current"
-        [ -z "$previous" ] || identity="via mysql_native_password using password($current)
-            or mysql_native_password using password($(quoted "$previous"))"
+        identity="by $current" others=
+        [ -z "$previous" ] || others=" or mysql_native_password using password($(quoted "$previous"))"
+        ! ends_in_line_break "$variable" || others="$others or mysql_native_password using password(${current%?}\\n')"
+        [ -z "$others" ] || identity="via mysql_native_password using password($current)$others"
         printf '%s\n' "grant usage on *.* to '$name' identified $identity;"
     done
 }

@@ -262,8 +262,10 @@ dump() { redis --rdb - >"$HOLDFAST_BACKUP_FILE"; }
 
 load() {
     await_server
+    serve_stale_data yes
     load_rdb <"$HOLDFAST_BACKUP_FILE"
     bootstrap
+    serve_stale_data no
 }
 
 use_password

@@ -42,3 +42,6 @@ expire_passwords() {
     apply_users
     for file in $expired; do find "$file" -mmin +$PREVIOUS_PASSWORD_MINUTES -exec rm {} +; done
 }
+
+# An application may get such a secret unchanged, while a person types it without the line break. So the server accepts both.
+ends_in_line_break() { [ -z "$(printenv "$1" | tail -n 1)" ]; }

@@ -144,12 +144,6 @@ probe() {
     track_data "$state" || true
 }
 
-# A fenced member counts as stale, and has to answer the probe and the hooks all the same. Takes yes or no, and does
-# nothing unless the settings forbid stale data.
-serve_stale_data() {
-    ! grep -Eqsix '(replica|slave)-serve-stale-data no' settings || redis config set replica-serve-stale-data "$1" >/dev/null
-}
-
 # A hook can begin before `start` has created `restarted`. Once the server responds, it has.
 take_role() {
     unblock

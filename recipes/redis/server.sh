@@ -75,6 +75,12 @@ settings() {
 # Prints the value of a setting, or the second argument if there is none.
 setting() { awk -v name="$1" -v value="$2" '$1 == name { value = $2 } END { print value }' settings; }
 
+# A replica of itself counts as stale, and has to answer the probe and the hooks all the same. Takes yes or no, and does
+# nothing unless the settings forbid stale data.
+serve_stale_data() {
+    ! grep -Eqsix '(replica|slave)-serve-stale-data no' settings || redis config set replica-serve-stale-data "$1" >/dev/null
+}
+
 # For a primary that another may have replaced. No group has this many replicas.
 refuse_writes() {
     [ -e isolated ] || echo "refusing writes, because this primary is cut off"
@@ -112,6 +118,7 @@ user_rules() {
         [ -n "$name" ] || continue
         previous=$(previous_password "$name")
         passwords="$(quoted ">$(printenv "$variable")")${previous:+ $(quoted ">$previous")}"
+        ! ends_in_line_break "$variable" || passwords="$passwords $(quoted ">$(printenv "$variable")" | sed 's/"$/\\n"/')"
         printf '%s\n' "$name on resetpass $passwords ~* &* +@all -@admin +role"
     done
 }

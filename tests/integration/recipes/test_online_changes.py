@@ -65,7 +65,7 @@ class OnlineChanges:
         self.deploy(3)
         deployment = self.deployment
         self.create_certificate("first", ("db.crt", "db.key"))
-        deployment.set_secret("app", "first-password")
+        deployment.set_secret("app", "first-password\n")
         service = self.service = Service(deployment, "first", built_in(self.recipe, *self.tls, *self.lines))
         service.start()
         before = [(member.id, member.incarnation, member.role) for member in service.members()]
@@ -73,10 +73,11 @@ class OnlineChanges:
 
         result = service.update(built_in(self.recipe, *self.tls, *self.lines, 'users.app = "app"'))
         self.assertEqual(result.returncode, 0, result.stderr)
-        until("the user exists", lambda: self.accepts("app", "first-password"))
+        until("the user exists", lambda: self.accepts("app", "first-password\n"))
+        self.assertTrue(self.recipe == "postgres" or self.accepts("app", "first-password"))
         version = service.record()["version"]
         for user, secret, old in [
-            ("app", "app", "first-password"),
+            ("app", "app", "first-password" + "\n" * (self.recipe == "postgres")),
             (self.admin, f"{self.recipe}-password", PASSWORD),
         ]:
             deployment.set_secret(secret, AWKWARD)

@@ -99,7 +99,8 @@ pub async fn new_password(run: &mut Run<'_>) -> Verdict {
         )
     };
     let old_version = service(run).await?.version;
-    run.set_secret(&format!("{password}\n")).await?;
+    let secret = format!("{password}\n");
+    run.set_secret(&secret).await?;
     run.until(async |run: &Run<'_>| {
         let status = service(run).await?.status.unwrap_or_default();
         (status.good > old_version)
@@ -107,7 +108,14 @@ pub async fn new_password(run: &mut Run<'_>) -> Verdict {
             .ok_or(format!("the password has not been rolled out: {}", status.reason))
     })
     .await;
+    // A database may keep the line break or drop it.
     run.writer.set_password(&password);
+    let members = run
+        .until(async |run: &Run<'_>| run.writer.members(&run.service).await)
+        .await;
+    if run.writer.call(&members[0], &["read"]).await.is_err() {
+        run.writer.set_password(&secret);
+    }
     run.check_group(true).await?;
     run.switch_over().await
 }

@@ -86,7 +86,7 @@ pub const STEPS: [(Step, &str, &str); 16] = [
     ),
     (
         Step::Options,
-        "all",
+        "fence, promote, follow",
         "each option is refused, or a failover still works",
     ),
     (Step::Backup, "dump", "a backup completes"),
