@@ -400,11 +400,11 @@ fence() {
     received=$(replica_status Gtid_IO_Pos)
     # That position is empty after a restart, but also while the group has had no transaction.
     [ -n "$received" ] || [ "$(replica_status Slave_SQL_Running)" != No ] || [ -e incomplete ] || recover_relay_log
-    patience=10
+    attempts=10
     while [ -n "$received" ] && [ "$(sql "select master_gtid_wait('$received', 0.5)")" != 0 ]; do
         if [ "$(replica_status Slave_SQL_Running)" = Yes ]; then
-            patience=$((patience - 1))
-            if [ $patience -gt 0 ] || [ "$HOLDFAST_HOOK" != fence ]; then continue; fi
+            attempts=$((attempts - 1))
+            if [ $attempts -gt 0 ] || [ "$HOLDFAST_HOOK" != fence ]; then continue; fi
             # Its position is final, so a primary that returns can resume. The probe keeps it from being promoted meanwhile.
             : >applying
             return 0

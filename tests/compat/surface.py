@@ -323,7 +323,12 @@ def with_newer_recipes(expected, actual):
 
 def _expect_password_rotation(recipe, component):
     """As CHANGELOG.md says, these two recipes now change the administrator's password without a restart."""
-    if recipe not in ["redis-sentinel", "redis-cluster"] or component["name"] == "proxy":
+    if recipe not in ["redis-sentinel", "redis-cluster"]:
+        return
+    if component["name"] == "proxy":
+        # Like the servers, it drops the password's final line break.
+        config = component["spec"]["files"]["nutcracker.yml"]
+        config["template"] = config["template"].replace("AUTH | ", "AUTH | replace('\\n', '') | ")
         return
     for secret in component["spec"]["launch"]["secrets"]:
         if secret["variable"] == "REDISCLI_AUTH":

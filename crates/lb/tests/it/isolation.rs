@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use env::{Connection, Env, Net, NetListener};
 use holdfast_client::v1;
-use testkit::{MemoryNet, virtual_env};
+use testkit::{MemoryNet, Wait, virtual_env};
+use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::tcp::{echo, is_open, next_byte};
 use crate::world::{World, free_address};
 
 /// Longer than the load balancer needs to notice anything.
-const LONG: Duration = Duration::from_secs(45);
+const LONG: Wait = Wait::up_to(Duration::from_secs(45)).every(Duration::from_millis(500));
 
-/// A network on which connections to these addresses time out.
+/// A network without a route to these addresses.
 #[derive(Default)]
 struct Partition(Mutex<BTreeSet<String>>);
 
 #[tonic::async_trait]
 impl Net for Partition {
-    async fn connect(&self, address: &str, timeout: Duration) -> io::Result<Connection> {
+    async fn connect(&self, address: &str, _: Duration) -> io::Result<Connection> {
         if self.0.lock().expect("lock").contains(address) {
-            sleep(timeout).await;
-            return Err(io::ErrorKind::TimedOut.into());
+            return Err(io::ErrorKind::HostUnreachable.into());
         }
         MemoryNet::dial(address)
     }
@@ -111,29 +111,45 @@ impl Fixture {
     }
 }
 
+async fn stays_open(connection: &mut Connection) -> bool {
+    let closed = LONG.retry(async || {
+        if is_open(connection).await {
+            Err(())
+        } else {
+            Ok(())
+        }
+    });
+    closed.await.is_err()
+}
+
 #[tokio::test(start_paused = true)]
 async fn primary_is_withdrawn_while_neither_a_controller_nor_a_replica_responds() {
     let mut fixture = Fixture::start(3).await;
     let mut connection = fixture.open(1).await;
     fixture.stop_controller();
     fixture.cut_off(&[2, 3]);
-    sleep(LONG).await;
-    assert!(!is_open(&mut connection).await);
+    assert!(!stays_open(&mut connection).await);
     let _queued = MemoryNet::dial(&fixture.listen).expect("connected");
     fixture.world.wait_for_metric("tcp_queued 1").await;
 
     fixture.cut_off(&[2]);
-    sleep(LONG).await;
-    fixture.open(1).await;
+    let is_served = async || {
+        let mut connection = MemoryNet::dial(&fixture.listen).expect("connected");
+        timeout(Duration::from_secs(1), connection.read_u8())
+            .await
+            .is_ok_and(|id| id.ok() == Some(1))
+    };
+    LONG.until("the primary is restored", is_served).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn controllers_name_the_primary_when_the_partition_heals() {
     for primary in [1, 2] {
         let mut fixture = Fixture::start(3).await;
+        let mut connection = fixture.open(1).await;
         let address = fixture.stop_controller();
         fixture.cut_off(&[2, 3]);
-        sleep(LONG).await;
+        assert!(!stays_open(&mut connection).await);
         fixture.world.cluster.isolated = Default::default();
         fixture.elect(primary.into());
         fixture.cut_off(&[]);
@@ -141,8 +157,7 @@ async fn controllers_name_the_primary_when_the_partition_heals() {
         fixture.world.wait_for_endpoints().await;
         let mut connection = fixture.open(primary).await;
         fixture.cut_off(&[1, 2, 3]);
-        sleep(LONG).await;
-        assert!(is_open(&mut connection).await);
+        assert!(stays_open(&mut connection).await);
     }
 }
 
@@ -164,7 +179,6 @@ async fn primary_stays_through_lesser_failures() {
         if stops_controller {
             fixture.stop_controller();
         }
-        sleep(LONG).await;
-        assert!(is_open(&mut connection).await, "{size} {unreachable:?}");
+        assert!(stays_open(&mut connection).await, "{size} {unreachable:?}");
     }
 }
