@@ -70,10 +70,8 @@ for name in "${names[@]}"; do
         fork-ignored | term-reused) tiers=("") workloads=(--workloads fork) ;;
         lineage-unchecked) tiers=("") workloads=(--workloads lineage) ;;
         wrong-clock-trusted) tiers=("") workloads=(--workloads clocks) ;;
-        promoted-unfenced | restart-trusted | laggard-promoted) tiers=() tests=(planner components::tests) ;;
-        primary-stopped-early | backlog-forgotten | shard-removed-early | abandoned-again | attach-overwrites)
-            tiers=() tests=(planner ledger_model)
-            ;;
+        promoted-unfenced | restart-trusted | laggard-promoted | backlog-forgotten) tiers=() tests=(planner components::tests) ;;
+        primary-stopped-early | shard-removed-early | abandoned-again | attach-overwrites) tiers=() tests=(planner ledger_model) ;;
         decoded-unchecked) tiers=() tests=(etcd check::encoded::tests) ;;
     esac
     if [ ${#tests[@]} -gt 0 ]; then
