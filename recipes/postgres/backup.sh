@@ -204,6 +204,8 @@ replay_archive() {
     timeline=$(cut -d ' ' -f 1 wal/.names | sed -n 's/\.history$//p' | tail -n 1)
     set -- -c "recovery_target_timeline=$([ -z "$timeline" ] && echo latest || echo $((0x$timeline)))"
     last=$(cut -d ' ' -f 1 wal/.names | grep -Ex '[0-9A-F]{24}' | tail -n 1) || true
+    # Just after a promotion, the backup's own WAL can be on a later timeline than all that the archive has.
+    newest=$(cd pgdata.new/pg_wal && printf '%s\n' * "$last" | grep -Ex '[0-9A-F]{24}' | sort | tail -n 1)
     if [ "$HOLDFAST_RESTORE_TO" != latest ]; then
         time=$(date -u -d "@${HOLDFAST_RESTORE_TO%???}" '+%Y-%m-%d %H:%M:%S').${HOLDFAST_RESTORE_TO#"${HOLDFAST_RESTORE_TO%???}"}999+00
         ! recover "$@" -c "recovery_target_time=$time" -c recovery_target_action=promote || return 0
@@ -224,7 +226,7 @@ replay_archive() {
     fi
     recover "$@" || fail "the replay has failed"
     # Replay ends quietly at the first missing segment.
-    [ -z "$last" ] || grep -qx "$last" wal/.restored 2>/dev/null ||
+    [ -z "$last" ] || [ "$last" != "$newest" ] || grep -qx "$last" wal/.restored 2>/dev/null ||
         fail "the archive has a gap after $(grep -v history wal/.restored | sort | tail -n 1); restore to an earlier time"
 }
 
