@@ -37,6 +37,10 @@ cd "$HOLDFAST_DATA"
 . "$HOLDFAST_FILES/rotation.sh"
 # shellcheck source=recipes/postgres/stream.sh
 . "$HOLDFAST_FILES/stream.sh"
+# shellcheck source=recipes/redis/members.sh
+. "$HOLDFAST_FILES/members.sh"
+# shellcheck source=recipes/mariadb/probe.sh
+. "$HOLDFAST_FILES/probe.sh"
 
 # The server gets the password without its final line break.
 MYSQL_PWD=$(printf %s "$MYSQL_PWD")
@@ -45,7 +49,6 @@ BASE=${MARIADB_BASE:-/usr}
 PATH=$BASE/bin:$BASE/sbin:$PATH
 # Instance ids exceed 32 bits after a cluster restore.
 SERVER_ID=$(((HOLDFAST_INSTANCE - 1) % 2147483647 + 1))
-FIRST_LOCAL_DOMAIN=2147483648
 LOCAL_DOMAIN=$((FIRST_LOCAL_DOMAIN + SERVER_ID))
 # The variable is 0 or 1 before MariaDB 12, and a name since.
 IS_READ_ONLY="concat(@@read_only) not in ('0', 'OFF')"
@@ -201,60 +204,6 @@ run_server() {
         ${TLS_CERTIFICATE:+"--require-secure-transport=$(requires_tls)" "--ssl-cert=$TLS_CERTIFICATE" "--ssl-key=$TLS_KEY"}
 }
 
-# A position is the sum of the sequence numbers in a GTID list, without the local domains.
-probe() {
-    if [ -e incomplete ]; then
-        # It acknowledges nothing during the copy. Version 1 of this recipe recorded no position.
-        read -r received <incomplete || fail "being copied"
-        echo "role=none position=$received broken=true"
-        return
-    fi
-    server_state
-}
-
-server_state() {
-    if ! state=$(client -e "select $IS_READ_ONLY as ro, @@gtid_current_pos as pos\\G show slave status\\G" 2>&1); then
-        case $state in *1040*) echo refusing=true; return ;; *) fail "$state" ;; esac
-    fi
-    applying=
-    if [ -e applying ]; then
-        [ "$(sql "$(blocked_query)")" = 1 ] && applying=blocked || applying=running
-    fi
-    printf '%s\n' "$state" | awk -v first_local=$FIRST_LOCAL_DOMAIN -v applying="$applying" '
-        function sum(list, gtids, parts, i, total) {
-            for (i = split(list, gtids, ","); i > 0; i--) {
-                split(gtids[i], parts, "-")
-                if (parts[1] < first_local) total += parts[3]
-            }
-            return total
-        }
-        { status[$1] = $2 }
-        END {
-            received = applied = sum(status["pos:"])
-            if (status["ro:"] == 0) print "role=primary"
-            else if (status["Slave_IO_Running:"] ~ /Yes|Connecting|Preparing/) {
-                print "role=replica upstream=" status["Master_Host:"] ":" status["Master_Port:"]
-                # One that cannot apply the log counts as unlinked, so that `follow` runs again and copies the primary.
-                print "linked=" (status["Slave_IO_Running:"] status["Slave_SQL_Running:"] == "YesYes" ? "true" : "false")
-                if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
-                printf "applied=%.0f\n", applied
-            } else if (status["Last_SQL_Errno:"] > 0 && status["Gtid_IO_Pos:"] != "") {
-                print "role=none broken=true"
-                if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
-            } else if (applying != "" && status["Slave_SQL_Running:"] == "Yes") {
-                if (sum(status["Gtid_IO_Pos:"]) > applied) received = sum(status["Gtid_IO_Pos:"])
-                # As a replica it is fenced again, which ends the query that blocks it.
-                if (applying == "blocked") print "role=replica linked=false upstream=" status["Master_Host:"] ":" status["Master_Port:"]
-                else print "role=none broken=" (received > applied ? "true" : "false")
-            } else if ("Master_Host:" in status) { print "replication has stopped" > "/dev/stderr"; exit 1 }
-            else print "role=none"
-            printf "position=%.0f\n", received
-        }'
-    [ -e member ] || echo empty=true
-    [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
-    [ "$(cat settings.cnf)" = "$(cat started.cnf)" ] || echo restart=true
-}
-
 local_account() { echo "grant all on *.* to $(quoted "$(id -un)")@localhost identified via unix_socket with grant option;"; }
 
 # Each member has the declared accounts without the binary log, because a logged statement would wait for a replica. Only
@@ -265,6 +214,9 @@ account_statements() {
         "grant all on *.* to '$HOOK_USER' identified by '$(cat hook_password)' with grant option;" \
         "grant all on *.* to admin identified by $(quoted "$SECRET_PASSWORD") with grant option;" \
         "revoke read_only admin on *.* from admin;"
+    member_accounts | while read -r account; do
+        printf '%s\n' "grant replication slave on *.* to '$account' identified by $(quoted "$SECRET_PASSWORD");"
+    done
     user_statements
     printf '%s\n' "$PARAMETER_DATABASES" | while read -r name user; do
         [ -z "$name" ] || printf '%s\n' "create database if not exists \`$name\`;" \
@@ -289,6 +241,27 @@ apply_users() { { echo 'set sql_log_bin = 0;' && user_statements; } | client --s
 create_accounts() {
     note_user_passwords
     account_statements | client
+    drop_former_members
+}
+
+drop_former_members() {
+    existing=$(sql "select user from mysql.global_priv where user like '$MEMBER_PREFIX%' union
+        select user from information_schema.processlist where user like '$MEMBER_PREFIX%'")
+    wanted=$(member_accounts)
+    for account in $(printf '%s\n' "$existing" | grep -x "${MEMBER_PREFIX}[0-9]*" | grep -vxF "$wanted"); do
+        sql "set sql_log_bin = 0; drop user if exists '$account'; kill user '$account'"
+    done
+}
+
+member_leave() {
+    note_leaver "${MEMBER_PORT_REPLICATION:-$MEMBER_PORT}"
+    drop_former_members
+}
+
+# The primary is the last to get a new version of this recipe, and has no accounts for members before version 4.
+replication_account() {
+    accounts=$(echo "select count(*) from mysql.global_priv where user like '$MEMBER_PREFIX%'" | on_primary) || return
+    if [ "$accounts" = 0 ]; then echo admin; else echo "$MEMBER_PREFIX$HOLDFAST_INSTANCE"; fi
 }
 
 bootstrap() {
@@ -316,11 +289,16 @@ reconfigure() {
 renew_replication_password() {
     [ -s password ] && [ "$(cat password)" != "$SECRET_PASSWORD" ] && [ "$(replica_status Slave_IO_Running)" = Yes ] || return 0
     choose_primary_port
-    if ! echo 'do 1' | on_primary 2>/dev/null; then
-        MYSQL_PWD=$(cat password)
-        printf '%s\n' "set sql_log_bin = 0; alter user admin identified via mysql_native_password using" \
-            "password($(quoted "$MYSQL_PWD")) or mysql_native_password using password($(quoted "$SECRET_PASSWORD"))" | on_primary
+    echo 'do 1' | on_primary 2>/dev/null && is_accepted=true || is_accepted=false
+    $is_accepted || MYSQL_PWD=$(cat password)
+    account=$(replication_account)
+    both="identified via mysql_native_password using password($(quoted "$(cat password)"))
+        or mysql_native_password using password($(quoted "$SECRET_PASSWORD"))"
+    # Another replica may have changed the administrator already, and a primary with the new secret accepts only that.
+    if ! echo 'do 1' | MYSQL_PWD=$SECRET_PASSWORD on_primary -u "$account" 2>/dev/null; then
+        printf '%s\n' "set sql_log_bin = 0; alter user '$account' $both;" | on_primary
     fi
+    $is_accepted || printf '%s\n' "set sql_log_bin = 0; alter user admin $both;" | on_primary
     fence
     keep_password
 }
@@ -436,9 +414,10 @@ promote() {
 # Succeeds if the primary can continue this member's log, and fails with status 3 if it never will.
 attach() {
     check_password
+    account=$(replication_account) || exit
     [ -z "$PRIMARY_CA" ] && verifies=0 || verifies=1
     printf '%s\n' "set global gtid_strict_mode = 1; change master to master_host = $(quoted "$PRIMARY_HOST"), master_port = $PRIMARY_PORT," \
-        "master_user = 'admin', master_password = $(quoted "$MYSQL_PWD"), master_ssl = 1, master_ssl_ca = $(quoted "$PRIMARY_CA")," \
+        "master_user = '$account', master_password = $(quoted "$MYSQL_PWD"), master_ssl = 1, master_ssl_ca = $(quoted "$PRIMARY_CA")," \
         "master_ssl_verify_server_cert = $verifies, master_use_gtid = slave_pos, master_connect_retry = 1; start slave" | client || exit
     # The name of the primary's log arrives only once it has accepted the position.
     until [ -n "$(replica_status Master_Log_File)" ] && [ "$(replica_status Slave_IO_Running)" = Yes ]; do
@@ -454,7 +433,7 @@ attach() {
 }
 
 # Runs the statements on standard input.
-on_primary() { remotely mariadb --init-command="$SESSION" --skip-print-query-on-error -N -B; }
+on_primary() { remotely mariadb --init-command="$SESSION" --skip-print-query-on-error -N -B "$@"; }
 
 keep_password() { (umask 077 && printf %s "$SECRET_PASSWORD" >password); }
 

@@ -21,6 +21,10 @@ set -eu
 . "$HOLDFAST_FILES/aside.sh"
 # shellcheck source=recipes/redis/rotation.sh
 . "$HOLDFAST_FILES/rotation.sh"
+# shellcheck source=recipes/redis/members.sh
+. "$HOLDFAST_FILES/members.sh"
+# shellcheck source=recipes/redis/probe.sh
+. "$HOLDFAST_FILES/probe.sh"
 
 SECRET_PASSWORD=$REDISCLI_AUTH
 use_password() { [ ! -s password ] || REDISCLI_AUTH=$(cat password); }
@@ -32,15 +36,52 @@ keep_password() (
     mv password.new password
 )
 
+# Runs a command on the server at HOST PORT, with the TLS that replication uses.
+ask_upstream() (
+    tls=$(redis config get tls-replication 2>/dev/null | grep -x yes || true)
+    host=$1 port=$2
+    shift 2
+    exec timeout 2 "$CLI" ${tls:+--tls --cacert "$TLS_CA"} -e -h "$host" -p "$port" "$@" 2>/dev/null
+)
+
 # Replicates with the password that the primary at HOST PORT accepts.
 choose_password() {
     [ -e previous ] || return 0
-    tls=$(redis config get tls-replication 2>/dev/null | grep -x yes || true)
-    if timeout 2 "$CLI" ${tls:+--tls --cacert "$TLS_CA"} -e -h "$1" -p "$2" ping >/dev/null 2>&1; then
+    account=$(redis config get masteruser | sed 1d)
+    if ask_upstream "$1" "$2" ${account:+--user "$account"} ping >/dev/null; then
         redis -x config set masterauth <password >/dev/null && rm -f previous
     else
         redis -x config set masterauth <previous >/dev/null
     fi
+}
+
+# The primary is the last to get a new version of this recipe, and has no accounts for members before version 4.
+choose_account() {
+    accounts=$(ask_upstream "$1" "$2" acl users ||
+        { [ -e previous ] && REDISCLI_AUTH=$(cat previous) && ask_upstream "$1" "$2" acl users; }) || accounts=$MEMBER_PREFIX
+    case $accounts in *"$MEMBER_PREFIX"*) account=$MEMBER_PREFIX$HOLDFAST_INSTANCE ;; *) account= ;; esac
+    redis config set masteruser "$account" >/dev/null
+}
+
+member_rules() {
+    member_accounts | while read -r account; do
+        printf '%s\n' "$account on resetpass $(quoted ">$SECRET_PASSWORD") +psync +replconf +ping"
+    done
+}
+
+# Deleting an account ends its connections.
+apply_member_accounts() {
+    member_rules | sed 's/^/acl setuser /' | run_all
+    existing=$(redis acl users)
+    wanted=$(member_accounts)
+    for account in $(printf '%s\n' "$existing" | grep -x "${MEMBER_PREFIX}[0-9]*" | grep -vxF "$wanted"); do
+        redis acl deluser "$account" >/dev/null
+    done
+}
+
+member_leave() {
+    note_leaver "$MEMBER_PORT"
+    apply_member_accounts
 }
 
 # A replica of itself accepts no writes and feeds no replica. With TLS it would block for five seconds at a time, waiting for its
@@ -68,7 +109,7 @@ start() {
     keep_password
     use_password
     require_replicas
-    config=$(server_config)
+    config=$(server_config && member_rules | sed 's/^/user /')
     # Redis 8 starts with the offset of its last rewrite, which says nothing about how much data it has.
     touch restarted
     rm -f leading
@@ -79,8 +120,6 @@ start() {
 $config
 END
 }
-
-LIST_MARKER="function list libraryname holdfast"
 
 keep_marking() {
     marked_changes='' seconds=0
@@ -117,33 +156,6 @@ redis.register_function('holdfast_marker_$marker', function() end)" >/dev/null 2
     marked_changes=$((changes + 1))
 }
 
-probe() {
-    state=$(probe_info "info replication persistence keyspace" "$LIST_MARKER")
-    printf '%s\n' "$state" | awk -v restarted="$([ ! -e restarted ] || echo 1)" -v markers="$(paste -s markers 2>/dev/null)" '
-        { info[$1] = $2 }
-        /^db[0-9]/ { keys = 1 }
-        sub(/^holdfast_marker_/, "") { marker = $0 }
-        END {
-            if ("refusing" in info) { print "refusing=true"; exit }
-            upstream = info["master_host"] ":" (info["master_port"] == "0" ? ENVIRON["PORT"] : info["master_port"])
-            is_fenced = upstream == ENVIRON["HOLDFAST_ADDRESS"] ":" ENVIRON["PORT"]
-            if (info["loading"] && is_fenced) {
-                print "still loading its data" > "/dev/stderr"
-                exit 1
-            }
-            if (info["role"] == "master") print "role=primary"
-            else print "role=replica upstream=" upstream, "linked=" (info["master_link_status"] == "up" ? "true" : "false")
-            print "position=" (restarted ? 0 : info["master_repl_offset"]), "empty=" (keys ? "false" : "true")
-            # A primary that lacks only the markers of its last seconds has lost no more than `everysec` allows.
-            count = split(markers, begun)
-            for (i = 1; i < count; i++) if (begun[i] == marker && begun[count] - begun[i + 1] <= 3) marker = begun[count]
-            if (is_fenced && marker && info["aof_enabled"]) print "epoch=" marker
-        }'
-    restart_word
-    [ -z "${HOLDFAST_MAX_LAG_MS:-}" ] || ! { read -r position <upstream_position; } 2>/dev/null || echo "upstream_position=$position"
-    track_data "$state" || true
-}
-
 # A hook can begin before `start` has created `restarted`. Once the server responds, it has.
 take_role() {
     unblock
@@ -178,6 +190,7 @@ follow() {
         # The primary is the last to get a certificate.
         redis config set tls-replication "$([ -n "$PRIMARY_TLS" ] && echo yes || echo no)"
     fi
+    choose_account "$PRIMARY_HOST" "$PRIMARY_PORT"
     choose_password "$PRIMARY_HOST" "$PRIMARY_PORT"
     redis replicaof "$PRIMARY_HOST" "$PRIMARY_PORT"
     serve_stale_data no
@@ -193,6 +206,7 @@ reconfigure() {
         use_password
     fi
     printf '%s\n' "acl setuser default resetpass $(quoted ">$SECRET_PASSWORD")" | run_all
+    apply_member_accounts
 }
 
 dump() { redis --rdb - >"$HOLDFAST_BACKUP_FILE"; }

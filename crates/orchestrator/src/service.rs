@@ -237,6 +237,13 @@ impl Services for Service {
                 view.tls_ca = self.workload_ca(&space).await?;
             }
             view.coverage = self.coverage(&space, &view).await?;
+            let wait = reconciler::rotation::explain_wait(&self.core, &self.store.policy(), &view).await;
+            let status = view.service.as_mut().and_then(|service| service.status.as_mut());
+            if let Some((status, wait)) = status.zip(wait)
+                && status.reason.is_empty()
+            {
+                status.reason = wait;
+            }
             Ok(view)
         };
         into_rpc_result(view.await)

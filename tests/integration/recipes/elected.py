@@ -286,3 +286,25 @@ class ElectedScenarios:
             send(service.home(member), signal.SIGCONT)
         service.settle()
         self.assert_nothing_lost()
+
+    def test_replica_that_was_replaced_while_unreachable_blocks_no_failover(self) -> None:
+        self.start(agents=4)
+        service = self.service
+        old, gone = service.primary(), service.replicas()[0]
+        # Its server keeps replicating, and could acknowledge writes.
+        self.sandbox.hosts[gone.host].stop(signal.SIGKILL)
+        self.sandbox.output("instance", "replace", service.name, gone.id, "--force")
+
+        def replicas() -> list[int]:
+            return [member.id for member in service.replicas() if member.state == "ready"]
+
+        until("it is replaced", lambda: len(replicas()) == 2 and gone.id not in replicas())
+        until("it is expelled", (service.home(old) / "data/left").read_text)
+        await_writes(self.load)
+        last = self.load.acknowledged[-1]
+        await_writes(self.load)
+        with contextlib.closing(self.connect_to(next(iter(gone.addresses.values())))) as client:
+            self.assertNotEqual(client.missing(self.load.acknowledged[self.load.acknowledged.index(last) :]), [])
+        service.kill_host(old)
+        service.await_failover(old)
+        self.assert_nothing_lost()

@@ -150,9 +150,17 @@ class UsersTest(PostgresCase):
         login = f"{self.programs}/psql -XAt postgresql://app@{service.address()}/postgres -c select"
         worker = Service(self.deployment, "worker", "")
         lines = [f'command = "{login} && exec sleep 600"', 'secrets.PGPASSWORD = "app"', 'update.bake = "2s"']
+        lines.append(f'placement.labels.zone = "{service.primary().host}"')
         worker.use("\n".join(['name = "worker"', *lines]))
         self.sandbox.output("service", "apply", worker.file(), "--wait")
-        self.deployment.set_secret("app", "second")
+        # The database's rollout waits for a standby whose agent is frozen.
+        agent = self.sandbox.hosts[service.replicas()[0].host].child
+        agent.send_signal(signal.SIGSTOP)
+        try:
+            self.deployment.set_secret("app", "second")
+            until("the worker says why", lambda: "until its database" in worker.command("describe"))
+        finally:
+            agent.send_signal(signal.SIGCONT)
 
         def stable_version() -> int:
             return self.sandbox.json("service", "describe", "worker")["service"]["status"]["good"]

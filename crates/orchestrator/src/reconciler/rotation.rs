@@ -15,6 +15,7 @@ use auth::Store;
 use auth::policy::Policy;
 use auth::secrets::SecretId;
 use node::Core;
+use proto::v1;
 use service_machine::command::Apply;
 use service_machine::secret::SecretRef;
 use service_machine::{Desired, Service, ServiceRecords, Spec};
@@ -112,6 +113,48 @@ fn was_tried(records: &ServiceRecords, desired: &Spec, name: &str, version: u64)
                 .any(|old| old.name == name && old.version == version)
         })
         .any(|spec| !is_stable || unpinned(spec).has_template_of(&unpinned(desired)))
+}
+
+/// Says why a service has not taken a new version of one of its secrets, if that is up to a database.
+pub(crate) async fn explain_wait(core: &Core, policy: &Policy, view: &v1::ServiceView) -> Option<String> {
+    let spec: Spec = transcode(view.spec.as_ref()?);
+    if !waits_for_databases(&spec) {
+        return None;
+    }
+    let namespace = core.key_space(&view.namespace).ok()?.id.0;
+    let was_used = |name: &str, version: u64| {
+        let history = view.versions.iter().filter_map(|old| old.spec.as_ref());
+        history.map(transcode).any(|old: Spec| {
+            old.secrets()
+                .any(|secret| secret.name == name && secret.version == version)
+        })
+    };
+    let mut newer = Vec::new();
+    for secret in spec.secrets() {
+        if let Some(current) = SecretId(namespace, &secret.name).versions(policy).last()
+            && current.version > secret.version
+            && !was_used(&secret.name, current.version)
+        {
+            newer.push((&secret.name, current.version));
+        }
+    }
+    let (first_name, first_version) = *newer.first()?;
+    let Some(accepted) = Accepted::read(core, &view.namespace).await else {
+        return Some(format!(
+            "version {first_version} of secret {first_name} waits for an unavailable service in this namespace, which may be its database"
+        ));
+    };
+    let (name, version) = newer
+        .into_iter()
+        .find(|(name, version)| !accepted.allows(name, *version))?;
+    Some(format!(
+        "version {version} of secret {name} waits until its database has rolled it out; if that has failed, set another value"
+    ))
+}
+
+/// Two databases must not wait for each other.
+pub(super) fn waits_for_databases(spec: &Spec) -> bool {
+    spec.components.iter().all(|part| part.spec.roles.is_none())
 }
 
 /// The secrets of a namespace's running databases, each with the version that all of them have finished rolling out.

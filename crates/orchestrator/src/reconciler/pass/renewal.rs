@@ -57,8 +57,7 @@ impl ReconcilePass<'_> {
             cache.accepted = None;
             return Renewal::None;
         };
-        // Two databases must not wait for each other.
-        if apply.spec.components.iter().all(|part| part.spec.roles.is_none()) {
+        if rotation::waits_for_databases(&apply.spec) {
             let accepted = self.poll_accepted(&mut cache.accepted).await;
             let Some(allowed) = accepted.and_then(|accepted| plan(&accepted)) else {
                 return Renewal::Waiting;
