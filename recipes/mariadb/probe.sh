@@ -43,7 +43,7 @@ decide() {
         { status[$1] = $2 }
         END {
             received = applied = sum(status["pos:"])
-            if (status["ro:"] == 0) print "role=primary"
+            if (status["ro:"] == "0") print "role=primary"
             else if (status["Slave_IO_Running:"] ~ /Yes|Connecting|Preparing/) {
                 print "role=replica upstream=" status["Master_Host:"] ":" status["Master_Port:"]
                 # One that cannot apply the log counts as unlinked, so that `follow` runs again and copies the primary.

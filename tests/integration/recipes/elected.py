@@ -300,11 +300,15 @@ class ElectedScenarios:
 
         until("it is replaced", lambda: len(replicas()) == 2 and gone.id not in replicas())
         until("it is expelled", (service.home(old) / "data/left").read_text)
-        await_writes(self.load)
-        last = self.load.acknowledged[-1]
-        await_writes(self.load)
-        with contextlib.closing(self.connect_to(next(iter(gone.addresses.values())))) as client:
-            self.assertNotEqual(client.missing(self.load.acknowledged[self.load.acknowledged.index(last) :]), [])
+        # With the others frozen, only that server could acknowledge a write.
+        homes = [service.home(member) for member in service.replicas() if member.id in replicas()]
+        for home in homes:
+            send(home, signal.SIGSTOP)
+        with contextlib.closing(self.connect_to(next(iter(old.addresses.values())))) as client:
+            self.assertRaises(OSError, client.write, -1)
+        for home in homes:
+            send(home, signal.SIGCONT)
+        self.assert_nothing_lost()
         service.kill_host(old)
         service.await_failover(old)
         self.assert_nothing_lost()

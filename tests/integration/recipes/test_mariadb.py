@@ -220,6 +220,24 @@ class MariaDbTest(RecipeTest):
             known = home / "data/upstream_position"
             until("it knows its primary's position", lambda it=known: int(it.read_text()) > 2)
 
+    def test_replica_that_was_replaced_while_unreachable_blocks_no_failover(self) -> None:
+        service = self.service
+        old, gone = service.primary(), service.replicas()[0]
+        self.sandbox.hosts[gone.host].stop(signal.SIGKILL)
+        self.sandbox.output("instance", "replace", service.name, gone.id, "--force")
+        senders = "select user from information_schema.processlist where command like 'Binlog%' order by 1"
+
+        def has_only_members() -> bool:
+            ready = [m.id for m in service.replicas() if m.state == "ready" and m.id != gone.id]
+            return len(ready) == 2 and self.query(senders) == [f"holdfast.i{id}" for id in sorted(ready)]
+
+        until("only the members replicate", has_only_members)
+        until("its server is refused", lambda: "1045" in self.query("show slave status", gone))
+        self.query("insert into shop.writes values (1)")
+        service.kill_host(old)
+        service.await_failover(old)
+        self.assertEqual(until("there is a primary", self.count), 1)
+
     def test_replica_that_cannot_apply_the_log_is_copied_again(self) -> None:
         broken = self.service.replicas()[0]
         until("the replica has the table", lambda: self.count(broken) == 0)

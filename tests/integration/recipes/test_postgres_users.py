@@ -150,7 +150,6 @@ class UsersTest(PostgresCase):
         login = f"{self.programs}/psql -XAt postgresql://app@{service.address()}/postgres -c select"
         worker = Service(self.deployment, "worker", "")
         lines = [f'command = "{login} && exec sleep 600"', 'secrets.PGPASSWORD = "app"', 'update.bake = "2s"']
-        lines.append(f'placement.labels.zone = "{service.primary().host}"')
         worker.use("\n".join(['name = "worker"', *lines]))
         self.sandbox.output("service", "apply", worker.file(), "--wait")
         # The database's rollout waits for a standby whose agent is frozen.
