@@ -57,8 +57,8 @@ choose_password() {
 
 # The primary is the last to get a new version of this recipe, and has no accounts for members before version 4.
 choose_account() {
-    accounts=$(ask_upstream "$1" "$2" acl users ||
-        { [ -e previous ] && REDISCLI_AUTH=$(cat previous) && ask_upstream "$1" "$2" acl users; }) || accounts=$MEMBER_PREFIX
+    accounts=$(ask_upstream "$1" "$2" acl users) ||
+        { [ -e previous ] && accounts=$(REDISCLI_AUTH=$(cat previous) ask_upstream "$1" "$2" acl users); } || accounts=$MEMBER_PREFIX
     case $accounts in *"$MEMBER_PREFIX"*) account=$MEMBER_PREFIX$HOLDFAST_INSTANCE ;; *) account= ;; esac
     redis config set masteruser "$account" >/dev/null
 }
