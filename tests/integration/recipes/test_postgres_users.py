@@ -141,6 +141,22 @@ class UsersTest(PostgresCase):
             os.kill(sender, signal.SIGCONT)
         service.settle()
 
+    def test_switchover_to_a_standby_that_is_behind_leaves_the_primary_in_place(self) -> None:
+        service = self.start("settings = { wal_sender_timeout = 0, wal_receiver_timeout = 0 }")
+        slow, term = service.replicas()[0], service.group()["term"]
+        (sender,) = self.query(f"select pid from pg_stat_replication where application_name = 'i{slow.id}'")
+        os.kill(int(sender), signal.SIGSTOP)
+        try:
+            self.query("create table filler as select generate_series(1, 100000)")
+            until("it is behind", lambda: service.primary().position > slow.position + 3_000_000)
+            refused = self.sandbox.run("service", "switchover", service.name, "--to", slow.id)
+        finally:
+            os.kill(int(sender), signal.SIGCONT)
+        self.assertIn("too far behind", refused.stderr)
+        self.assertEqual(service.group()["term"], term)
+        service.command("switchover", "--to", slow.id)
+        self.assert_nothing_lost()
+
     def test_client_gets_a_rotated_password_after_the_database(self) -> None:
         self.deploy(3)
         self.deployment.set_secret("app", "first")

@@ -19,6 +19,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long `switchover` waits for the outcome.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a requested candidate may take to catch up before the switchover is given up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Selects groups of a service.
 #[derive(clap::Args, Debug)]
@@ -223,6 +225,16 @@ pub async fn switchover(mut session: Session, args: Switchover) -> Result {
     let group = selection.only(groups, "with roles")?;
     let component = group.component.as_str();
     let shard = group.shard;
+    if let Some(to) = to
+        && !args.force
+    {
+        let waiting = tokio::time::timeout(CATCH_UP_TIMEOUT, await_catch_up(session, service, &group, to));
+        waiting.await.map_err(|_| {
+            let name = table::member_name(&group, to);
+            let text = format!("{name} is too far behind, so the primary was left in place");
+            Failure::failed(text).with_hint(selection.hint())
+        })??;
+    }
     let response = session
         .call(session.cluster.switchover(service, component, shard, to))
         .await;
@@ -271,6 +283,37 @@ fn instances(group: &v1::GroupInfo) -> impl Iterator<Item = &v1::Instance> {
     group.members.iter().filter_map(|member| member.instance.as_ref())
 }
 
+async fn read_again(
+    session: &Session,
+    service: &ServiceName,
+    before: &v1::GroupInfo,
+) -> Result<v1::GroupInfo> {
+    let mut groups = session.cluster.topology(service).await?.into_iter();
+    let group = groups.find(|group| group.component == before.component && group.shard == before.shard);
+    group.ok_or_else(|| Failure::failed("the shard was removed during the switchover"))
+}
+
+/// Waits while instance `to` is a ready replica that lacks the primary's present position. Once the switchover has begun, writes would
+/// wait for that. The cluster judges any other candidate.
+async fn await_catch_up(session: &Session, service: &ServiceName, before: &v1::GroupInfo, to: u64) -> Result {
+    let position = |group: &v1::GroupInfo, id: u64| {
+        let is_ready = |instance: &v1::Instance| {
+            instance.id == id && instance.state() == v1::InstanceState::InstanceReady
+        };
+        let mut members = group.members.iter();
+        members
+            .find(|member| member.instance.as_ref().is_some_and(is_ready))?
+            .position
+    };
+    let target = position(before, before.primary);
+    let mut group = before.clone();
+    while group.term == before.term && position(&group, to).is_some_and(|reached| Some(reached) < target) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        group = read_again(session, service, before).await?;
+    }
+    Ok(())
+}
+
 /// Polls the group until it has a working primary from a term after `term`.
 async fn await_change(
     session: &Session,
@@ -279,9 +322,7 @@ async fn await_change(
     term: u64,
 ) -> Result<(v1::GroupInfo, v1::PrimaryChange)> {
     loop {
-        let mut groups = session.cluster.topology(service).await?.into_iter();
-        let group = groups.find(|group| group.component == before.component && group.shard == before.shard);
-        let group = group.ok_or_else(|| Failure::failed("the shard was removed during the switchover"))?;
+        let group = read_again(session, service, before).await?;
         if let Some(change) = completed_change(&group, term).cloned() {
             return Ok((group, change));
         }
