@@ -51,11 +51,12 @@ follow() {
     oldest=$(printf '%s\n' "$facts" | sed -n '1s/.*|//p')
     if [ -e incomplete ] || [ ! -d pgdata ]; then copy "$(cat incomplete 2>/dev/null)"; return; fi
     [ "$data_major" = "${HOLDFAST_DATA_VERSION:-$data_major}" ] || { copy keep; return; }
+    [ "$HOLDFAST_TAIL" = unacknowledged ] && tail=discard || tail=keep
+    [ -z "$(missing_tablespaces)" ] || { copy "$tail"; return; }
     learn_source "$PRIMARY"
     [ "$(cat upstream)" != "$PRIMARY" ] || [ -z "$(streamed_position "$PRIMARY")" ] || return 0
     fence
     [ "${facts%%|*}" = "$(control 'Database system identifier')" ] || { copy keep; return; }
-    [ "$HOLDFAST_TAIL" = unacknowledged ] && tail=discard || tail=keep
     mine=$(cat /dev/null "$(history_file)" 2>/dev/null) || true
     case $theirs in "$mine"*) ;; *) copy "$tail"; return ;; esac
 
@@ -121,6 +122,7 @@ copy() {
         set_aside "it may have commits that the primary lacks"
     fi
     take_offline discard
+    rm -f new_tablespaces
     erase pgdata
     install
     bring_online
@@ -136,6 +138,26 @@ set_aside() {
 
 list_tablespaces() {
     query "$1" "select oid || ' ' || pg_tablespace_location(oid) from pg_tablespace where pg_tablespace_location(oid) like '/%'"
+}
+
+# Replay ends a standby at a CREATE TABLESPACE whose location this host lacks. If that cannot be created, the server stays down
+# until it exists, or until `follow` has copied the primary, which puts the tablespace into the volume.
+create_new_tablespaces() {
+    for timeline in $(wal_timelines); do
+        dump_wal "$timeline" --rmgr=Tablespace | sed -n 's|.* desc: CREATE [0-9]* "\(/.*\)"$|\1|p'
+    done >new_tablespaces
+    while IFS= read -r location; do mkdir -p "$location" || true; done <new_tablespaces
+}
+
+# The server changes a location's mode too, which only its owner may do.
+missing_tablespaces() {
+    [ -s new_tablespaces ] || return 0
+    while IFS= read -r location; do chmod 700 "$location" 2>/dev/null || printf '%s\n' "$location"; done <new_tablespaces
+}
+
+require_tablespaces() {
+    missing=$(missing_tablespaces)
+    [ -z "$missing" ] || fail "cannot replay CREATE TABLESPACE until it has copied the primary, or until it owns $missing"
 }
 
 tablespace_mapping() { echo "$(echo "$1" | sed 's/=/\\=/g')=$(echo "$2" | sed 's/=/\\=/g')"; }

@@ -3,6 +3,7 @@
 
 probe() {
     [ ! -e incomplete ] || fail "being rewound or copied"
+    require_tablespaces
     [ ! -e upgrading ] || { echo refusing=true; return; }
     [ -d pgdata ] || { echo role=none empty=true; return; }
     if state=$(probe_sql 2>&1); then
@@ -90,21 +91,28 @@ streamed_position() {
 
 # Prints the end of the last complete record in pg_wal, on the newest timeline that has one.
 end_of_wal() {
-    segments=$(cd pgdata/pg_wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}')
-    for timeline in $(echo "$segments" | cut -c 1-8 | sort -ru); do
-        start=$(control "Latest checkpoint's REDO location")
-        if [ $((0x$timeline)) -gt "$(control "Latest checkpoint's TimeLineID")" ]; then
-            start=$(awk '/^[0-9]/ { fork = $2 } END { print fork }' "pgdata/pg_wal/$timeline.history")
-        fi
-        # Without a first segment, pg_waldump reads the segment size from any file, even from a preallocated one of zeros.
-        # Without a last one, it gives up at the first missing segment before it has printed anything.
-        first=$(segment_name "$timeline" "$(lsn "$start")")
-        last=$(echo "$segments" | grep "^$timeline" | tail -n 1)
-        end=$(LC_ALL=C pg_waldump --stats -p pgdata/pg_wal -s "$start" "$first" "$last" 2>/dev/null |
-            sed -n 's/^WAL statistics between .* and \(.*\):$/\1/p')
+    for timeline in $(wal_timelines); do
+        end=$(dump_wal "$timeline" --stats | sed -n 's/^WAL statistics between .* and \(.*\):$/\1/p')
         [ -z "$end" ] || { lsn "$end"; return; }
     done
     return 1
+}
+
+wal_segments() { (cd pgdata/pg_wal && printf '%s\n' * | grep -Ex '[0-9A-F]{24}'); }
+
+wal_timelines() { wal_segments | cut -c 1-8 | sort -ru; }
+
+# Runs pg_waldump on what a start would replay of a timeline: TIMELINE OPTION
+dump_wal() {
+    start=$(control "Latest checkpoint's REDO location")
+    if [ $((0x$1)) -gt "$(control "Latest checkpoint's TimeLineID")" ]; then
+        start=$(awk '/^[0-9]/ { fork = $2 } END { print fork }' "pgdata/pg_wal/$1.history")
+    fi
+    # Without a first segment, pg_waldump reads the segment size from any file, even from a preallocated one of zeros.
+    # Without a last one, it gives up at the first missing segment before it has printed anything.
+    first=$(segment_name "$1" "$(lsn "$start")")
+    last=$(wal_segments | grep "^$1" | tail -n 1)
+    LC_ALL=C pg_waldump "$2" -p pgdata/pg_wal -s "$start" "$first" "$last" 2>/dev/null || true
 }
 
 # Prints the name of the segment that holds a position: TIMELINE POSITION
@@ -126,6 +134,7 @@ fence() {
     [ -d config ] || return 0
     set_upstream ""
     [ ! -e incomplete ] || fail "its data is incomplete until it follows a primary"
+    require_tablespaces
     attempts=0
     until
         if [ -e promoted ]; then stop_server; await_start; fi

@@ -22,6 +22,7 @@
 #   logical_slots  a copy of the primary's logical slots; `loading_slots` asks for a start with them (logical.sh)
 #   awaited_slots  the slots of the standbys that get a commit before any logical consumer does (logical.sh)
 #   other_collations  the collations whose versions on this host differ from the data's (collations.sh)
+#   new_tablespaces  the locations of the tablespaces in the WAL that the server has failed to replay (copy.sh)
 #   upgrading   exists while the server is stopped for an upgrade (upgrade.sh)
 #   aside       data that was replaced, but may have commits that no other member has
 set -eu

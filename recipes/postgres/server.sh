@@ -122,7 +122,8 @@ supervise() {
     keep_ending_stuck_commits &
     keep_checking_collations &
     while :; do
-        until install_upgrade && [ -d pgdata ] && [ ! -e upgrading ] && { [ ! -e incomplete ] || [ -s upstream ]; }; do
+        until install_upgrade && [ -d pgdata ] && [ ! -e upgrading ] && { [ ! -e incomplete ] || [ -s upstream ]; } &&
+            [ -z "$(missing_tablespaces)" ]; do
             sleep 0.1
         done
         run_server
@@ -130,6 +131,7 @@ supervise() {
 }
 
 run_server() {
+    rm -f new_tablespaces
     adopt_version pgdata || true
     forget_recorded_passwords
     chmod go-w,o= pgdata
@@ -161,6 +163,7 @@ run_server() {
     rm server.pid
     # Replay ends the server when it finds that the primary had higher limits.
     if $has_crashed && { [ -e promoted ] || [ "$(standby_limits)" = "$(cat limits)" ]; }; then
+        [ -e promoted ] || create_new_tablespaces
         fail "the server has crashed"
     fi
 }

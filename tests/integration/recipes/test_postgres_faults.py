@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import os
 import shutil
 import signal
 import time
+from pathlib import Path
 
 from tests.compat.harness import output, send, until
 from tests.integration.databases import PASSWORD
@@ -120,6 +123,44 @@ class FaultsTest(PostgresCase):
         copy = Service(self.deployment, "copy", self.recipe()).start(service.backup())
         copy.command("switchover")
         self.assertEqual(lost_writes(lambda: self.connect(copy.address()), self.load.acknowledged), [])
+
+    def create_tablespace_that_the_standbys_lack(self, location: Path) -> None:
+        """The members share a file system, so the primary's directory moves away before they replay it."""
+        service = self.service
+        for replica in service.replicas():
+            self.query("select pg_wal_replay_pause()", replica)
+            state = functools.partial(self.query, "select pg_get_wal_replay_pause_state()", replica)
+            until("the replay has paused", lambda state=state: state() == ["paused"])
+        self.query(f"create tablespace fast location '{location}'")
+        (link,) = (self.data(service.primary()) / "pgdata/pg_tblspc").iterdir()
+        link.unlink()
+        link.symlink_to(location.rename(location.with_name("moved")))
+        self.query("create table placed tablespace fast as select 7 as value")
+        for replica in service.replicas():
+            self.query("select pg_wal_replay_resume()", replica)
+
+    def assert_tablespace_is_replicated(self) -> None:
+        members = len(self.service.members())
+        until("all have the table", lambda: self.on_all("select value from placed") == ["7"] * members, 120)
+        self.service.settle()
+        self.service.command("switchover")
+        self.assert_nothing_lost()
+
+    def test_standby_creates_the_directory_of_a_new_tablespace(self) -> None:
+        self.deploy(2)
+        self.serve(edit(self.recipe(), "instances = 3", "instances = 2"))
+        self.owned_directory("disk")
+        self.create_tablespace_that_the_standbys_lack(self.owned_directory("disk/fast"))
+        self.assert_tablespace_is_replicated()
+        self.assertEqual(len(list(self.deployment.dir.glob("disk/fast/PG_*"))), 1)
+
+    def test_standbys_that_cannot_create_the_directory_of_a_new_tablespace_copy_the_primary(self) -> None:
+        if os.geteuid() != 0:
+            self.skipTest("needs root, for a directory that PostgreSQL cannot write")
+        self.start()
+        self.create_tablespace_that_the_standbys_lack(self.owned_directory("fast"))
+        self.assert_tablespace_is_replicated()
+        self.assertFalse((self.deployment.dir / "fast").exists())
 
     def test_slots_follow_the_primary_and_retain_nothing_elsewhere(self) -> None:
         service = self.start('settings.wal_level = "logical"')
