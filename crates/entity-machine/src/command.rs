@@ -236,6 +236,9 @@ pub struct Action {
     pub request_id: String,
     #[prost(string, tag = "9")]
     pub handler_id: String,
+    /// See [`crate::Signal::is_passed_on`]. It is set only once all controllers know it.
+    #[prost(bool, tag = "10")]
+    pub is_passed_on: bool,
 }
 
 /// The kinds of [`Action`].

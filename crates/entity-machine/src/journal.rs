@@ -96,6 +96,9 @@ pub struct Signal {
     pub payload: Bytes,
     #[prost(uint64, tag = "4")]
     pub arrived_ms: u64,
+    /// Whether it outlasts its request if the entity continues with a message to itself. Its sender has named no request.
+    #[prost(bool, tag = "5")]
+    pub is_passed_on: bool,
 }
 
 impl Signal {

@@ -83,7 +83,7 @@ impl RouteSource for Application {
     }
 
     async fn store_message(&self, call: &v1::EntityCall) -> Result<(), Error> {
-        let mut update = convert::update(message_update(call));
+        let mut update = convert::update(message_update(call), self.core.map().version());
         if call.kind() != v1::EntityCallKind::CallSignal {
             update
                 .actions

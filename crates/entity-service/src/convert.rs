@@ -10,6 +10,7 @@ use entity_machine::{
 };
 use prost::Message as _;
 use proto::v1;
+use types::ClusterVersion;
 
 pub(crate) fn each<A, B>(items: Vec<A>, convert: impl FnMut(A) -> B) -> Vec<B> {
     items.into_iter().map(convert).collect()
@@ -152,7 +153,10 @@ fn step(step: Step, clock_ms: u64) -> v1::JournalStep {
     }
 }
 
-pub(crate) fn update(update: v1::EntityUpdate) -> Update {
+/// The first version at which all controllers know `Action::is_passed_on`.
+const PASSES_SIGNALS_ON: ClusterVersion = ClusterVersion(16);
+
+pub(crate) fn update(update: v1::EntityUpdate, version: ClusterVersion) -> Update {
     Update {
         entity: update.entity,
         epoch: update.epoch,
@@ -165,6 +169,9 @@ pub(crate) fn update(update: v1::EntityUpdate) -> Update {
         }),
         keep_active: update.keep_active,
         actions: each(update.actions, |action| Action {
+            is_passed_on: version >= PASSES_SIGNALS_ON
+                && action.kind() == v1::EntityActionKind::ActionSignal
+                && action.request_id.is_empty(),
             kind: action.kind,
             target: action.target,
             method: action.method,

@@ -87,9 +87,10 @@ impl EntityStore for StoreService {
             return Err(Status::invalid_argument(text));
         }
         let mut spans = crate::spans::commit(&self.core, &request.updates);
+        let version = self.core.map().version();
         let commit = EntityChange::Commit(Commit {
             member: request.member,
-            updates: each(request.updates, convert::update),
+            updates: each(request.updates, |update| convert::update(update, version)),
         });
         let proposing = application.propose(commit);
         let proposing = match spans.first() {

@@ -154,7 +154,7 @@ struct Running(Arc<Store>, u64);
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.change(|records| {
-            records.clock.tasks.remove(&self.1);
+            records.end_task(self.1);
             records.clock.active_at = Some(Instant::now());
         });
     }

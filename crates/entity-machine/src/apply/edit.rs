@@ -316,7 +316,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         entity.is_listed_child |= self.store.has_signals && !entity.parent.is_empty();
         // An import adds the overflow later.
         if !self.store.usage.importing {
-            entity.drop_stray_signals();
+            entity.settle_stray_signals(name);
         }
         if self.store.has_overflow() {
             self.store.balance_mailbox(name, entity)?;

@@ -422,9 +422,7 @@ impl Edit<'_, '_, '_> {
         if self.store.has_signals {
             self.finished
                 .extend(Finished::of(name, message, &response, self.clock_ms));
-            self.entity(name)?
-                .signals
-                .retain(|signal| signal.message != message.id);
+            self.entity(name)?.release_signals(message.id);
         }
         let open = message.invocation.as_deref();
         (0..open.map_or(0, |open| open.next_step)).for_each(|number| self.remove_step(message.id, number));

@@ -13,13 +13,39 @@ use crate::{
     Action, Entity, ErrorKind, Message, Outcome, Signal, Step, StepKind, StepRef, UpdateStatus, read,
 };
 
+/// The addressee of a signal between the end of its request and [`Entity::settle_stray_signals`]. No message has this id.
+const RELEASED: u64 = 0;
+
 impl Entity {
-    /// Drops the signals of requests that are gone. Those in the overflow cannot be seen here.
-    pub(super) fn drop_stray_signals(&mut self) {
+    /// Takes the remaining signals from a request that has ended.
+    pub(super) fn release_signals(&mut self, id: u64) {
+        for signal in self.signals.iter_mut().filter(|signal| signal.message == id) {
+            signal.message = RELEASED;
+        }
+    }
+
+    /// Passes on or drops the signals of requests that are gone. Those in the overflow cannot be seen here.
+    ///
+    /// Another caller's request gets none, because a second approval of one order must not approve the next.
+    pub(super) fn settle_stray_signals(&mut self, name: &str) {
+        if self.signals.is_empty() {
+            return;
+        }
         let mut signals = std::mem::take(&mut self.signals);
-        signals.retain(|signal| {
-            let mut messages = self.unfinished().chain(&self.messages);
-            self.overflow.is_some() || messages.any(|message| message.id == signal.message)
+        let messages = || self.unfinished().chain(&self.messages);
+        let continuation = messages().find(|message| message.sender == name && !message.is_timer());
+        signals.retain_mut(|signal| {
+            let may_be_in_overflow = self.overflow.is_some() && signal.message != RELEASED;
+            if may_be_in_overflow || messages().any(|message| message.id == signal.message) {
+                return true;
+            }
+            match continuation {
+                Some(next) if signal.is_passed_on => {
+                    signal.message = next.id;
+                    true
+                }
+                Some(_) | None => false,
+            }
         });
         self.signals = signals;
     }
@@ -36,6 +62,7 @@ impl Edit<'_, '_, '_> {
             name: action.method.clone(),
             payload: action.payload.clone(),
             arrived_ms,
+            is_passed_on: action.is_passed_on,
         });
         let awaited = entity.invocation_mut(id).map(|open| open.awaited.clone());
         self.end_first_wait(name, id, &awaited.unwrap_or_default())

@@ -48,6 +48,8 @@ pub struct Record {
 
 struct Signal {
     request_id: String,
+    /// Whether its sender has named no request.
+    is_passed_on: bool,
     name: String,
     payload: Vec<u8>,
 }
@@ -151,12 +153,34 @@ impl Records {
         };
         let request_id = request_id.ok_or_else(unknown)?;
         self.entry(&call.entity).signals.push(Signal {
+            is_passed_on: wanted.is_empty(),
             request_id,
             name: call.method,
             payload: call.payload,
         });
         self.deliver_signals(&call.entity);
         Ok(())
+    }
+
+    /// Removes a task that has ended. Its signals pass to a message that the entity has sent itself, as in a cluster.
+    pub fn end_task(&mut self, id: u64) {
+        let Some(task) = self.clock.tasks.remove(&id) else {
+            return;
+        };
+        let is_continuation = |message: &&Message| {
+            message.entity == task.entity && message.sender == task.entity && message.timer.is_empty()
+        };
+        let (Some(next), Some(record)) = (
+            self.messages.values().find(is_continuation),
+            self.entities.get_mut(&task.entity),
+        ) else {
+            return;
+        };
+        for signal in &mut record.signals {
+            if signal.is_passed_on && signal.request_id == task.request_id {
+                signal.request_id.clone_from(&next.request_id);
+            }
+        }
     }
 
     fn deliver_signals(&mut self, entity: &str) {

@@ -92,6 +92,36 @@ fn of_concurrent_waits_only_one_ends_before_the_handler_has_run_again() {
 }
 
 #[test]
+fn only_a_signal_that_names_no_request_reaches_the_entitys_continuation() {
+    for (sender, expected) in [("o/1", 1), ("o/2", 0)] {
+        let mut app = App::new();
+        app.open("o/1", None, timed(0));
+        app.signal("named", "vote", "1");
+        let unnamed = Action {
+            is_passed_on: true,
+            ..action(ActionKind::Signal, "")
+        };
+        app.must("o/1", |update| {
+            (update.version, update.responses, update.actions) = (None, response("s", ""), vec![unnamed])
+        });
+        let send = vec![action(ActionKind::Send, "o/1")];
+        if sender == "o/1" {
+            let mut end = app.position("o/1");
+            end.response = Some(success(""));
+            app.must("o/1", |update| {
+                (update.invocation, update.actions) = (Some(end), send)
+            });
+        } else {
+            app.must(sender, |update| update.actions = send);
+            app.advance("o/1", |update| update.response = Some(success("")));
+        }
+        let entity = app.record("o/1");
+        let addressees: Vec<_> = entity.signals.iter().map(|signal| signal.message).collect();
+        assert_eq!(addressees, vec![entity.messages[0].id; expected]);
+    }
+}
+
+#[test]
 fn signals_fill_the_mailbox() {
     let mut app = App::new();
     app.open("o/1", None, timed(0));
