@@ -133,8 +133,8 @@ class Saga:
     @durable
     async def share(self, ctx):
         async def branch(delay):
-            await ctx.run("quote", lambda: asyncio.sleep(delay))
-            return await ctx.run("pay", lambda: delay)
+            await ctx.run("quote", asyncio.sleep, delay)
+            return await ctx.run("pay", time.monotonic)
 
         receipts = await asyncio.gather(branch(0.5), branch(0))
         await ctx.sleep(1.2)
@@ -352,7 +352,8 @@ class Scenarios:
         )
 
     async def test_concurrent_branches_get_their_own_results(self):
-        self.assertEqual(await self.entities.call("saga/a", "share"), [0.5, 0])
+        slow, fast = await self.entities.call("saga/a", "share")
+        self.assertGreater(slow, fast)
 
     async def wait_progress(self, entity, expected):
         async def reached():
@@ -571,17 +572,17 @@ class KitTest(Scenarios, unittest.IsolatedAsyncioTestCase):
 
 
 class ClusterCase(unittest.IsolatedAsyncioTestCase):
+    max_attempts = 0
+
     async def asyncSetUp(self):
         self.name = f"py-{uuid.uuid4().hex[:12]}"
         self.client = Client(os.environ["HOLDFAST_ENDPOINTS"].split(","), timeout=TIMEOUT_SECONDS)
         self.addCleanup(self.client.close)
-        self.client.apply_service(self.name, pb.Spec(external=True, entities=entities_pb2.EntityOptions()))
+        options = entities_pb2.EntityOptions(max_attempts=self.max_attempts)
+        self.client.apply_service(self.name, pb.Spec(external=True, entities=options))
         self.entities = await enter(self, Entities(self.name, timeout=TIMEOUT_SECONDS))
 
-
-class ClusterTest(Scenarios, ClusterCase):
-    async def asyncSetUp(self):
-        await super().asyncSetUp()
+    def serve(self, app):
         stop = asyncio.Event()
         self.member = asyncio.ensure_future(app.serve(stop, self.name))
 
@@ -591,6 +592,12 @@ class ClusterTest(Scenarios, ClusterCase):
                 await self.member
 
         self.addAsyncCleanup(drain)
+
+
+class ClusterTest(Scenarios, ClusterCase):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.serve(app)
 
     async def pass_time(self):
         pass

@@ -16,7 +16,8 @@ import msgspec
 
 from holdfast.entity._app import _Type
 from holdfast.entity._bridge import encode
-from holdfast.entity._values import Codec, identify
+from holdfast.entity._identity import identify
+from holdfast.entity._values import Codec
 
 
 class Colour(enum.Enum):

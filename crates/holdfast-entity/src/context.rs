@@ -2,6 +2,7 @@
 
 use crate::client::{decode, encode, new_call};
 use crate::entity::{assert_identifier, classify, millis};
+use crate::replay::RULES;
 use crate::steps::{RunOptions, Steps};
 use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
 use crate::{Effects, Error, ErrorKind, Invocation, Supervision};
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -21,8 +23,9 @@ pub struct Context {
     invocation: Invocation,
     steps: Steps,
     calls: AtomicU32,
-    /// The names of the steps that have had a key but no argument.
+    /// The names of the steps that have had no argument.
     bare_steps: Mutex<BTreeSet<String>>,
+    has_rules: OnceLock<bool>,
     effects: Effects,
 }
 
@@ -33,12 +36,18 @@ impl Context {
             invocation,
             calls: AtomicU32::new(0),
             bare_steps: Mutex::default(),
+            has_rules: OnceLock::new(),
             effects: Effects::default(),
         }
     }
 
     pub(crate) fn into_effects(self) -> Effects {
         self.effects
+    }
+
+    /// Precedes each step other than a read. Returns whether the journal has the patch [`RULES`].
+    fn begin_step(&self) -> bool {
+        *self.has_rules.get_or_init(|| self.steps.patched(RULES, true))
     }
 
     /// This entity's `TYPE/ID`.
@@ -81,6 +90,7 @@ impl Context {
         method: &str,
         argument: impl Serialize,
     ) -> Result<R, Error> {
+        self.begin_step();
         self.request(new_call(EntityCallKind::CallDurable, entity, method, argument)?)
             .await
     }
@@ -99,18 +109,23 @@ impl Context {
     /// Performs an effect outside Holdfast, or reads something that changes, such as the time. Once its result is recorded,
     /// a repeated handler gets that instead. `action` runs again only after a failure, or if its member ends before that.
     ///
-    /// Steps with one name are told apart only by their order, which `select!` and a `HashMap` change. Prefer [`Context::step`].
+    /// To repeat a name, as in a loop, use [`Context::step`] with an argument.
     ///
     /// # Errors
     ///
     /// `Rejected` if `action` has [rejected](crate::reject) or the request [was cancelled](Error::is_cancelled), and `Failed`
-    /// for any other error of `action`, or if that takes longer than a handler may.
+    /// for any other error of `action`, or if that takes longer than a handler may. `Invalid` if an earlier step with this name has
+    /// had no argument either.
     pub async fn run<R, F>(&self, name: &str, mut action: impl FnMut() -> F) -> Result<R, Error>
     where
         R: Serialize + DeserializeOwned,
         F: Future<Output = crate::Result<R>>,
     {
-        self.step(name).perform(|_| action()).await
+        let step = self.step(name);
+        if self.begin_step() {
+            step.check_is_distinct()?;
+        }
+        step.perform(|_| action()).await
     }
 
     /// Prepares a [`Context::run`] that gets an idempotency key, or has an argument, attempts or a timeout of its own.
@@ -130,6 +145,7 @@ impl Context {
     ///
     /// `Rejected` if the request [was cancelled](Error::is_cancelled).
     pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        self.begin_step();
         self.steps.wait(&self.invocation, None, time).await.map(drop)
     }
 
@@ -141,6 +157,7 @@ impl Context {
     /// `Rejected` if it [times out](Error::is_timed_out) or the request [was cancelled](Error::is_cancelled), and `Invalid` if the
     /// value has another type.
     pub async fn wait_for<T: DeserializeOwned>(&self, name: &str, timeout: Duration) -> Result<T, Error> {
+        self.begin_step();
         decode(
             "the signal",
             &self.steps.wait(&self.invocation, Some(name), timeout).await?,
@@ -291,7 +308,7 @@ pub struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Says what the effect is for, such as the payee. In a durable handler, a recorded result is then returned only for the same
+    /// Says what the effect is for, such as the payee. A recorded result is then returned only for the same
     /// argument, and the key depends on it. Each but one of the steps with a name needs it.
     pub fn argument(mut self, argument: impl Serialize) -> Self {
         self.argument = encode("the step's argument", &argument);
@@ -322,6 +339,12 @@ impl Step<'_> {
         R: Serialize + DeserializeOwned,
         F: Future<Output = crate::Result<R>>,
     {
+        self.context.begin_step();
+        self.check_is_distinct()?;
+        self.perform(action).await
+    }
+
+    fn check_is_distinct(&self) -> Result<(), Error> {
         let name = self.name;
         if self.argument.as_ref().is_ok_and(Vec::is_empty)
             && !self.context.bare_steps.lock().insert(name.to_owned())
@@ -331,7 +354,7 @@ impl Step<'_> {
             );
             return Err(Error::new(ErrorKind::Invalid, text));
         }
-        self.perform(action).await
+        Ok(())
     }
 
     async fn perform<R, F>(self, mut action: impl FnMut(String) -> F) -> Result<R, Error>

@@ -1,6 +1,7 @@
 //! Typed entities: a state that is stored as JSON, and its handlers.
 
 use crate::client::{decode, encode};
+use crate::unknown_fields::UnknownFields;
 use crate::{
     ACTIVATE, Context, Effects, Error, ErrorKind, FAILED, HandlerError, Invocation, TERMINATED, TypeInfo,
     limits, v1,
@@ -281,12 +282,14 @@ impl<S: State> EntityType<S> {
             .filter(|name| !name.starts_with('$'))
     }
 
-    fn load(&self, stored: &v1::EntityState) -> Result<S> {
+    /// A migration decides which fields stay.
+    fn load(&self, stored: &v1::EntityState) -> Result<(S, UnknownFields)> {
         Ok(match &self.migration {
             Some(migrate) if stored.schema < self.info.schema => {
-                serde_json::from_value(migrate(stored.schema, serde_json::from_slice(&stored.data)?)?)?
+                let migrated = migrate(stored.schema, serde_json::from_slice(&stored.data)?)?;
+                (serde_json::from_value(migrated)?, UnknownFields::default())
             }
-            Some(_) | None => serde_json::from_slice(&stored.data)?,
+            Some(_) | None => UnknownFields::decode(&stored.data)?,
         })
     }
 
@@ -306,15 +309,20 @@ impl<S: State> EntityType<S> {
             payload = encode("the notification", &notification).map_err(failed)?;
         }
         let stored = invocation.state.take();
-        let mut state = match &stored {
+        let (mut state, unknown) = match &stored {
             Some(stored) => self.load(stored).map_err(|error| {
                 failed(format!(
                     "cannot load the state of schema {}: {error}",
                     stored.schema
                 ))
             })?,
-            None => S::default(),
+            None => (S::default(), UnknownFields::default()),
         };
+        let is_partly_known = !unknown.is_empty() && !invocation.is_read_only;
+        let known = is_partly_known
+            .then(|| encode("the state", &state))
+            .transpose()
+            .map_err(failed)?;
         // A read-only call must not count a migration, or another order of a map's keys, as a change.
         let before = match stored {
             Some(stored) if !invocation.is_read_only => {
@@ -324,8 +332,14 @@ impl<S: State> EntityType<S> {
         };
         let mut ctx = Context::new(invocation);
         let response = method(&mut state, &mut ctx, payload).await?;
-        let after = Some(encode("the state", &state).map_err(failed)?);
+        let mut after = encode("the state", &state).map_err(failed)?;
         let effects = ctx.into_effects();
+        if let (Some(stored), Some(known)) = (&before, &known)
+            && !effects.delete
+        {
+            after = unknown.restore(stored, known, &after).map_err(failed)?;
+        }
+        let after = Some(after);
         Ok(Effects {
             response,
             state: if after == before || effects.delete {

@@ -65,9 +65,9 @@ impl Keys {
         format!("{step}\n{count}")
     }
 
-    /// Returns the idempotency key of the next `run`. Only a durable handler repeats its arguments exactly.
-    pub(crate) fn for_effect(&self, step: &v1::JournalStep, is_durable: bool) -> String {
-        let digest = if is_durable { step.digest } else { 0 };
+    /// Returns the idempotency key of the next `run`. It depends on the arguments if each replay must repeat them.
+    pub(crate) fn for_effect(&self, step: &v1::JournalStep, compares_arguments: bool) -> String {
+        let digest = if compares_arguments { step.digest } else { 0 };
         self.derive(&self.numbered(format!("run\n{digest}\n{}", step.method)))
     }
 

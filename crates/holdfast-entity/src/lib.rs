@@ -21,6 +21,7 @@ mod testing;
 mod ticket;
 mod trace;
 mod typed;
+mod unknown_fields;
 
 pub use app::App;
 pub use client::Entities;

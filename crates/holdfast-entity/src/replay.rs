@@ -12,6 +12,10 @@ use std::time::Duration;
 /// How long a rerun may take to ask for its next recorded step, while a concurrent one that is new waits.
 pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The deprecated patch with which each SDK begins a journal. A journal without it finishes under the rules that it began with:
+/// steps can be told apart only by their order, and the arguments of a `run` count only in a durable handler.
+pub(crate) const RULES: &str = "holdfast-rules-2";
+
 type Turn = (u32, usize);
 /// The turn of a result that no recorded step follows.
 const LAST_TURN: Turn = (u32::MAX, 0);
@@ -106,17 +110,18 @@ impl Replay {
             || (matches!(step.kind(), Kind::JournalSleep | Kind::JournalBackoff) && step.delay_ms == 0)
     }
 
-    /// Takes the first recorded step that does the same as `asked`. The length of a sleep may differ. So may the argument of a
-    /// call from a handler that is not durable, if it has the same position among that handler's calls, and that of its `run`.
+    /// Takes the first recorded step that does the same as `asked`. The length of a sleep may differ. If the handler is not
+    /// durable, a call's argument may differ too, provided that the call has the same position among the handler's calls.
     pub(crate) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
         if self.unclaimed.is_empty() {
             return None;
         }
+        let compares_arguments = is_durable || self.has_rules();
         let candidates = self.unclaimed.get_mut(&key(asked))?;
         let is_similar = |step: &v1::JournalStep| match step.kind() {
             Kind::JournalCall | Kind::JournalRead => !is_durable && step.request_id == asked.request_id,
             Kind::JournalSleep => true,
-            Kind::JournalRun => !is_durable,
+            Kind::JournalRun => !compares_arguments,
             Kind::JournalBackoff | Kind::JournalWait | Kind::JournalPatch | Kind::JournalDeprecatedPatch => {
                 false
             }
@@ -126,6 +131,11 @@ impl Replay {
         self.required.remove(&step.number);
         self.held.extend(self.turns.get(&step.number));
         Some(step)
+    }
+
+    /// Whether the run has taken the patch [`RULES`].
+    pub(crate) fn has_rules(&self) -> bool {
+        self.patches.get(RULES) == Some(&true)
     }
 
     /// Decides a patch for the whole run. A journal that has got past this point without a marker was written by the old branch.
@@ -282,6 +292,24 @@ mod tests {
             replay.expected().unwrap(),
             "step 2 of its journal is a call of a/2 "
         );
+    }
+
+    #[test]
+    fn the_arguments_of_a_run_count_in_any_handler_whose_journal_has_the_rules() {
+        let pay = |digest| v1::JournalStep {
+            kind: Kind::JournalRun.into(),
+            ..call(1, "", digest, "")
+        };
+        let takes_another = |journal| {
+            let mut replay = Replay::new(&v1::InvocationInfo {
+                journal,
+                ..Default::default()
+            });
+            replay.branch(RULES);
+            replay.claim(&pay(2), false).is_some()
+        };
+        assert!(takes_another(vec![pay(1)]));
+        assert!(!takes_another(vec![marker(RULES, true), pay(1)]));
     }
 
     #[test]

@@ -11,18 +11,23 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from typing import Any, TypeVar
 
-from ._bridge import Bridge, Message, decode, encode, millis
+from ._branches import Branches, current, watch_loop
+from ._bridge import REACTION_ITERATIONS, Bridge, Message, decode, encode, millis
 from ._context import IDENTIFIER, Context, Supervision
-from ._errors import EntityError, ErrorKind, Rejected, fault, rejection
+from ._errors import EntityError, ErrorKind, as_rejection, fault, rejection
 from ._pulse import pulse
+from ._structure import is_model
 from ._typed import TYPE_NAMES, codecs, is_durable, is_handler
 from ._values import Codec, attribute_codecs
+from ._zones import with_zones, zones_of
 
 #: The handlers without `async` that can run at the same time.
 HANDLER_THREADS = 128
 #: The optional methods of an entity's class, by the name under which they are invoked.
 HOOKS = {"$activate": "on_activate", "$failed": "on_child_failed", "$terminated": "on_terminated"}
 UNTYPED = Codec()
+#: The key in the state under which the zones of its times are stored.
+ZONES = "$zones"
 
 C = TypeVar("C", bound=type)
 Migration = Callable[[int, dict[str, Any]], dict[str, Any]]
@@ -47,6 +52,8 @@ class _Type:
         for name, value in inspect.getmembers(cls):
             if is_handler(value):
                 self.methods[name] = _Method(value, (0, 1))
+            elif is_model(cls) and name.startswith("model_"):
+                continue
             elif isinstance(value, (list, dict, set)) and name.islower() and not name.startswith("_"):
                 raise TypeError(f"all entities would share {cls.__name__}.{name}; set it in __init__")
         for name in (info["name"], *self.methods):
@@ -67,7 +74,18 @@ class _Type:
     def dump(self, instance: object) -> str:
         """Returns the state to store."""
         codec, items = self.attributes.get, vars(instance).items()
-        return encode({name: codec(name, UNTYPED).store(name, value) for name, value in items})
+        state = {name: codec(name, UNTYPED).store(name, value) for name, value in items}
+        if zones := zones_of(self._attributes_with_times(instance)):
+            state[ZONES] = zones
+        return encode(state)
+
+    def _attributes_with_times(self, instance: object) -> dict[str, Any]:
+        values = vars(instance)
+        return {
+            name: values[name]
+            for name, codec in self.attributes.items()
+            if codec.has_times and name in values
+        }
 
     def load(self, invocation: Message) -> tuple[object, str | None]:
         """Returns the entity, and the state that does not need to be stored again."""
@@ -77,10 +95,12 @@ class _Type:
         is_old = stored is not None and invocation["schema"] < self.info["schema"]
         if stored is not None:
             state = decode(stored)
+            zones = state.pop(ZONES, {})
             if is_old and self.migrate:
                 state = self.migrate(invocation["schema"], state)
             for name, value in state.items():
                 vars(instance)[name] = self.attributes.get(name, UNTYPED).load(value)
+            vars(instance).update(with_zones(self._attributes_with_times(instance), zones))
         if stored is None or invocation["read_only"]:
             return instance, self.dump(instance)
         return instance, None if is_old else stored
@@ -188,6 +208,7 @@ class App:
                 await bridge.close()
 
     async def _host(self, bridge: Bridge, **options: Any) -> None:
+        watch_loop(asyncio.get_running_loop())
         for kind in self._types.values():
             kind.dump(kind.cls())
         methods = {
@@ -226,28 +247,34 @@ class App:
                 ErrorKind.INVALID, f"cannot decode the argument of {kind.info['name']}.{name}: {error}"
             )
         effects: Message = {}
+        branches = Branches()
+        current.set(branches)
         try:
             instance, unchanged = kind.load(invocation)
-            arguments = (instance, Context(bridge, invocation, effects, self._threads), *arguments)
+            arguments = (instance, Context(bridge, invocation, effects, branches, self._threads), *arguments)
             if method.is_async:
                 response = await method.function(*arguments)
             else:
                 loop = asyncio.get_running_loop()
                 response = await loop.run_in_executor(self._threads, method.function, *arguments)
+            await branches.finish(REACTION_ITERATIONS)
             effects["response"] = encode(response)
             if "delete" not in effects and (state := kind.dump(instance)) != unchanged:
                 effects["state"] = state
             if "actions" in effects:
                 encode(effects["actions"])  # A target that is no string is this handler's failure.
             return effects
-        except Rejected as error:
-            return rejection(error)
         except (Exception, asyncio.CancelledError) as error:
+            cause = branches.refusal or error
+            if rejected := as_rejection(cause):
+                return rejection(rejected)
             # After a timeout, the traceback shows where the handler was waiting.
             if not invocation.get("is_interrupted"):
                 log.exception("%s %s failed", entity, name)
-            kind_name = "" if isinstance(error, EntityError) else f"{type(error).__name__}: "
-            return fault(ErrorKind.FAILED, f"{kind_name}{error}")
+            kind_name = "" if isinstance(cause, EntityError) else f"{type(cause).__name__}: "
+            return fault(ErrorKind.FAILED, f"{kind_name}{cause}")
+        finally:
+            branches.has_ended = True
 
 
 def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:

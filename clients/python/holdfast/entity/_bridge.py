@@ -103,8 +103,8 @@ class Bridge:
                 self.send("abandon", number, {})
             raise
 
-    async def run_step(self, execute: Callable[[str], Awaitable[Message]], **fields: Any) -> Any:
-        """Like `request`, for a `run` step. `execute` makes each try, with the step's key."""
+    async def run_step(self, execute: Callable[[str], Awaitable[Message]], **fields: Any) -> str:
+        """Makes a `run` step, and returns its stored result. `execute` makes each try, with its key."""
         if self._reader.done():
             raise self._ended()
         number = next(self._ids)
@@ -129,7 +129,7 @@ class Bridge:
             reply.cancel()
             self.send("executed", number, fault(ErrorKind.REJECTED, "the handler has abandoned the step"))
             raise
-        return decode(payload)
+        return str(payload)
 
     def send(self, op: str, number: int, fields: Message) -> None:
         """Queues a line. The lines of one iteration of the event loop are written together."""

@@ -7,7 +7,7 @@ import inspect
 import itertools
 import logging
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
@@ -16,16 +16,21 @@ from typing import Any, TypeVar, overload
 
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
+from ._branches import Branches, Step, current
 from ._bridge import Bridge, Message, encode, millis, trace_fields
-from ._errors import EntityError, ErrorKind, Rejected, fault, rejection
+from ._errors import EntityError, ErrorKind, as_rejection, fault, rejection
+from ._identity import StepIdentities, identify
+from ._results import dump_result, load_result
 from ._typed import E, reference
-from ._values import identify, result_codec
+from ._values import result_codec
 
 R = TypeVar("R")
 
 IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 PROGRESS_BYTES = 4096
 FOREVER_MS = 2**64 - 1
+#: The patch that marks the journals whose steps are checked and whose results keep their types.
+RULES = "holdfast-rules-2"
 
 log = logging.getLogger("holdfast.entity")
 # None in a step that only its position tells from an earlier one.
@@ -98,7 +103,7 @@ class Context:
     """
 
     def __init__(
-        self, bridge: Bridge, invocation: Message, effects: Message, threads: Executor | None = None
+        self, bridge: Bridge, invocation: Message, effects: Message, branches: Branches, threads: Executor
     ) -> None:
         #: This entity's `TYPE/ID`.
         self.entity: str = invocation["entity"]
@@ -116,56 +121,62 @@ class Context:
         self._threads = threads
         self._request = invocation
         self._bare_steps: set[str] = set()
-        self._branches: dict[str, bool] = {}
+        self._identities = StepIdentities()
+        self._branches = branches
+        self._patches: dict[str, bool] = {}
 
     def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
         """Returns a reference whose methods `call` or `read` another entity, like `Entities.ref`."""
         return reference(cls, entity_id, self.read if read_only else self.call)
 
-    async def call(self, entity: str, method: str, argument: Any = None) -> Any:
+    def call(self, entity: str, method: str, argument: Any = None) -> Step:
         """Calls another entity and returns its response.
 
         That entity commits on its own: its change stays even if this handler then fails, but is not repeated
         if this handler is.
         """
-        return await self._call(pb.CALL_DURABLE, entity, method, argument)
+        call = partial(self._call, pb.CALL_DURABLE, entity, method, argument)
+        return self._step(f"the call of {entity} {method}", call, has_effect=True)
 
     async def read(self, entity: str, method: str, argument: Any = None) -> Any:
         """Makes a linearizable read-only call of another entity."""
         return await self._call(pb.CALL_READ, entity, method, argument)
 
     @overload
-    async def run(
+    def run(
         self,
         name: str,
         function: Callable[..., Awaitable[R]],
         *arguments: Any,
         attempts: int | None = None,
         timeout: float | None = None,
-    ) -> R: ...
+    ) -> Coroutine[Any, Any, R]: ...
     @overload
-    async def run(
+    def run(
         self,
         name: str,
         function: Callable[..., R],
         *arguments: Any,
         attempts: int | None = None,
         timeout: float | None = None,
-    ) -> R: ...
-    async def run(
+    ) -> Coroutine[Any, Any, R]: ...
+    def run(
         self,
         name: str,
         function: Callable[..., Any],
         *arguments: Any,
         attempts: int | None = None,
         timeout: float | None = None,
-    ) -> Any:
+    ) -> Step:
         """Calls a function that has an effect outside Holdfast, or reads something such as the time.
 
         Once its result is recorded, a repeated handler gets that instead. The function runs again only after
         a failure, or if its member ends before that. One that is not `async` runs in a thread. It must
-        neither use the context nor change the entity. Its result is JSON, or has the type of its annotation.
+        neither use the context nor change the entity. Its result returns with its value and its type.
         It gets its idempotency key from `step_key`.
+
+        Steps with one name must differ in the data of their arguments, or else do the same. The handler fails
+        at a second one whose function has captured other values.
 
         `attempts` is the number of tries: by default `max_attempts` in a durable handler, and otherwise 1.
         `timeout` is the time for each, by default that of a handler.
@@ -173,11 +184,30 @@ class Context:
         Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
         exception or a timeout.
         """
+        run = partial(self._run, name, function, arguments, attempts, timeout)
+        return self._step(f'the step "{name}"', run, has_effect=True)
+
+    async def _run(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        attempts: int | None,
+        timeout: float | None,
+    ) -> Any:
+        is_strict, codec = self._branches.is_strict, result_codec(function)
+        data, hidden = identify(arguments, reads_models=is_strict)
+        if is_strict and self._identities.is_ambiguous(name, data, function, hidden):
+            self._branches.refuse(
+                f'the step "{name}" occurs again with the same arguments but other inputs, so a replay could '
+                "swap their results; pass `ctx.run` the data that tells them apart, instead of capturing it"
+            )
         is_ambiguous = not arguments and name in self._bare_steps
         if not arguments:
             self._bare_steps.add(name)
 
         async def execute(key: str) -> Message:
+            current.set(None)
             _step_key.set(None if is_ambiguous else key)
             try:
                 if inspect.iscoroutinefunction(function):
@@ -186,45 +216,50 @@ class Context:
                     call = partial(copy_context().run, _call_in_thread, function, arguments)
                     result = await asyncio.get_running_loop().run_in_executor(self._threads, call)
                 result = await result if inspect.isawaitable(result) else result
-            except Rejected as error:
-                return rejection(error)
             except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
                 raise
             except BaseException as error:
+                if rejected := as_rejection(error):
+                    return rejection(rejected)
                 # A library's `sys.exit` would end the member, and so repeat the steps of all its entities.
                 log.exception("the step %s of %s failed", name, self.entity)
                 return fault(ErrorKind.FAILED, f"{type(error).__name__}: {error}")
             try:
-                return {"response": encode(result)}
+                return {"response": dump_result(codec, result) if is_strict else encode(result)}
             except Exception as error:
                 # Another try would repeat the effect.
-                return fault(ErrorKind.INVALID, f"{name} has succeeded, but its result is no JSON: {error}")
+                return fault(
+                    ErrorKind.INVALID, f"{name} has succeeded, but its result cannot be stored: {error}"
+                )
 
         result = await self._bridge.run_step(
             execute,
             parent=self._invocation,
             name=name,
-            arguments=identify(arguments),
+            arguments=data,
             attempts=attempts,
             timeout_ms=None if timeout is None else millis(timeout),
         )
-        return result_codec(function).load(result)
+        return load_result(codec, result)
 
-    async def sleep(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         """Waits, also across restarts. Raises `Cancelled` if the request is.
 
         For longer than a second, the handler leaves memory with `asyncio.CancelledError`, and is then
         repeated up to here. Until it has ended, the entity answers only read-only calls.
         """
-        await self._bridge.request("sleep", parent=self._invocation, time_ms=min(millis(seconds), FOREVER_MS))
+        time_ms = min(millis(seconds), FOREVER_MS)
+        sleep = partial(self._bridge.request, "sleep", parent=self._invocation, time_ms=time_ms)
+        return self._step("a sleep", sleep, has_effect=False)
 
-    async def wait_for(self, name: str, timeout: float | None = None) -> Any:
+    def wait_for(self, name: str, timeout: float | None = None) -> Step:
         """Waits like `sleep` until a caller sends this request the signal `name`, and returns its value.
 
         One that has arrived earlier is taken immediately. Raises `TimedOut` after `timeout`.
         """
         time_ms = FOREVER_MS if timeout is None else min(millis(timeout), FOREVER_MS)
-        return await self._bridge.request("wait", parent=self._invocation, name=name, time_ms=time_ms)
+        wait = partial(self._bridge.request, "wait", parent=self._invocation, name=name, time_ms=time_ms)
+        return self._step(f'the wait for "{name}"', wait, has_effect=False)
 
     def set_progress(self, progress: Any) -> None:
         """Publishes up to 4 KiB of JSON, which callers can read from the next step until the end."""
@@ -239,14 +274,14 @@ class Context:
 
         It is false for an invocation that the old code has taken past this point.
         """
-        return self._branch(name, is_deprecated=False)
+        return self._patch(name, is_deprecated=False)
 
     def deprecate_patch(self, name: str) -> None:
         """Replaces `patched` and the old branch once no invocation takes that.
 
         It can itself be removed once those that began before it have ended.
         """
-        self._branch(name, is_deprecated=True)
+        self._patch(name, is_deprecated=True)
 
     def allow_cancel(self) -> None:
         """Says that the errors so far are dealt with.
@@ -298,18 +333,22 @@ class Context:
         """Deletes this entity's state and timers. A later call finds the initial state."""
         self._effects["delete"] = True
 
+    def _step(self, description: str, perform: Callable[[], Step], *, has_effect: bool) -> Step:
+        self._branches.is_strict = self._patch(RULES, is_deprecated=True)
+        return self._branches.track(description, perform, has_effect=has_effect)
+
     def _note(self, **fields: Any) -> None:
         self._bridge.send_from_any_thread("note", self._invocation, fields)
 
-    def _branch(self, patch: str, *, is_deprecated: bool) -> bool:
+    def _patch(self, patch: str, *, is_deprecated: bool) -> bool:
         if not IDENTIFIER.fullmatch(patch):
             raise ValueError(f"{patch!r} must be 1 to 64 ASCII letters, digits, dashes or underscores")
-        if patch not in self._branches:
+        if patch not in self._patches:
             # The bridge lists the journal's markers for as long as that has steps to replay.
-            self._branches[patch] = patch in self._request.get("patches", [patch])
-            if self._branches[patch]:
+            self._patches[patch] = patch in self._request.get("patches", [patch])
+            if self._patches[patch]:
                 self._note(patch=patch, deprecated=is_deprecated)
-        return self._branches[patch]
+        return self._patches[patch]
 
     def _act(self, kind: int, target: str = "", **fields: Any) -> None:
         self._effects.setdefault("actions", []).append({"kind": kind, "target": target, **fields})

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import enum
 import json
 import logging
+import sys
 
 from ..v1 import entities_pb2 as pb
 from ._values import Codec, attribute_codecs
@@ -113,6 +115,16 @@ def fault(kind: ErrorKind, message: str, class_info: str = "") -> dict[str, obje
     # The bridge takes only valid Unicode.
     message = message.encode(errors="replace").decode()
     return {"error": {"kind": kind.value, "message": message, "class_info": class_info}}
+
+
+def as_rejection(error: BaseException) -> Rejected | None:
+    """Returns the error if it is `Rejected`, or the first of a `TaskGroup`'s errors if all of them are."""
+    if isinstance(error, Rejected):
+        return error
+    if sys.version_info >= (3, 11) and isinstance(error, builtins.BaseExceptionGroup):
+        members = list(map(as_rejection, error.exceptions))
+        return members[0] if all(members) else None
+    return None
 
 
 def rejection(error: Rejected) -> dict[str, object]:

@@ -6,16 +6,14 @@ when another process repeats it, and get the recorded results of other elements.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import inspect
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-from msgspec import structs
+from ._structure import field_names, map_parts
 
 _COMBINATIONS = ["copy", "union", "intersection", "difference", "symmetric_difference"]
 _OPERATORS = [f"__{side}{name}__" for name in ("or", "and", "sub", "xor") for side in ("", "r")]
@@ -27,7 +25,7 @@ def _has_fixed_hash(value: Any) -> bool:
     if isinstance(value, datetime):
         return value.tzinfo is not None
     if dataclasses.is_dataclass(value):
-        return all(_has_fixed_hash(getattr(value, name)) for name in _field_names(type(value)))
+        return all(_has_fixed_hash(getattr(value, name)) for name in field_names(type(value)))
     return isinstance(value, (int, float, Decimal, UUID, timedelta))
 
 
@@ -75,32 +73,4 @@ def stabilize(value: Any) -> Any:
         if value and all(map(_has_fixed_hash, value)):
             return value
         return (StableSet if kind is set else StableFrozenSet)(map(stabilize, value))
-    if kind in (list, tuple):
-        return kind(map(stabilize, value))
-    if kind is dict:
-        return {key: stabilize(item) for key, item in value.items()}
-    if isinstance(value, tuple) and hasattr(kind, "_make"):
-        return kind._make(map(stabilize, value))
-    names = _field_names(kind)
-    if not names:
-        return value
-    if hasattr(kind, "__struct_fields__"):
-        return structs.replace(value, **{name: stabilize(getattr(value, name)) for name in names})
-    changed = copy.copy(value)
-    for name in names:
-        # msgspec omits a field that only the class has, and recorded calls must keep their arguments.
-        is_own = name in getattr(value, "__dict__", ()) or inspect.ismemberdescriptor(
-            getattr(kind, name, None)
-        )
-        if is_own and hasattr(value, name):
-            # The class may be frozen.
-            object.__setattr__(changed, name, stabilize(getattr(value, name)))
-    return changed
-
-
-def _field_names(kind: type) -> list[str]:
-    """Returns those of a dataclass, an attrs class or a msgspec `Struct`."""
-    if dataclasses.is_dataclass(kind):
-        return [field.name for field in dataclasses.fields(kind)]
-    names = [field.name for field in getattr(kind, "__attrs_attrs__", ())]
-    return names or list(getattr(kind, "__struct_fields__", ()))
+    return value if isinstance(value, (set, frozenset)) else map_parts(stabilize, value)

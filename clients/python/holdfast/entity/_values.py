@@ -18,6 +18,8 @@ import msgspec
 from msgspec import inspect as schema
 
 from ._sets import stabilize
+from ._structure import is_model
+from ._zones import with_zones, zones_of
 
 _JSON_SCALARS = (schema.NoneType, schema.BoolType, schema.IntType, schema.FloatType, schema.StrType)
 _JSON_OTHERS = (schema.AnyType, schema.LiteralType, schema.UnionType, schema.ListType, schema.TypedDictType)
@@ -31,17 +33,21 @@ class Codec:
             parts = _parts(schema.type_info(annotation))
         except (TypeError, NameError):
             parts = []
-        is_checked = bool(parts) and not any(isinstance(part, schema.CustomType) for part in parts)
+        classes = [part.cls for part in parts if isinstance(part, schema.CustomType)]
+        is_checked = bool(parts) and all(map(is_model, classes))
+        has_models = is_checked and bool(classes)
         self.annotation = annotation if is_checked else Any
         self.converts = is_checked and not all(map(_is_json_type, parts))
-        self.has_sets = any(isinstance(part, (schema.SetType, schema.FrozenSetType)) for part in parts)
+        sets = (schema.SetType, schema.FrozenSetType)
+        self.has_sets = has_models or any(isinstance(part, sets) for part in parts)
+        self.has_times = has_models or any(isinstance(part, schema.DateTimeType) for part in parts)
 
     def check(self, plain: Any) -> Any:
         """Returns the value for decoded JSON, or raises `ValueError` if that has another type."""
         if self.annotation is Any:
             return plain
         try:
-            converted = msgspec.convert(plain, self.annotation, str_keys=True)
+            converted = msgspec.convert(plain, self.annotation, str_keys=True, dec_hook=_load_model)
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None
         return self.stable(converted) if self.converts else plain
@@ -59,11 +65,19 @@ class Codec:
         if not self.converts and _is_json(value):
             return value
         with contextlib.suppress(TypeError, ValueError):
-            plain = to_plain(value)
-            if self.load(json.loads(json.dumps(plain))) == value or _is_json(value):
-                return plain
+            return self.convert_exactly(value)
         expected = "annotate it in the class" if self.annotation is Any else f"it must be {self.annotation}"
         raise TypeError(f"{name} is not JSON serializable without loss; {expected}: {value!r:.200}")
+
+    def convert_exactly(self, value: Any) -> Any:
+        """Returns JSON's own types, or raises `TypeError` or `ValueError` unless they restore the value."""
+        plain = to_plain(value)
+        loaded = self.load(json.loads(json.dumps(plain)))
+        if self.has_times:
+            loaded = with_zones(loaded, zones_of(value))
+        if loaded != value and not _is_json(value):
+            raise TypeError(f"{value!r:.200} would return as {loaded!r:.200}")
+        return plain
 
 
 def to_plain(value: Any) -> Any:
@@ -71,15 +85,24 @@ def to_plain(value: Any) -> Any:
     value = stabilize(value)
     if isinstance(value, (set, frozenset)):
         value = sorted(value, key=repr)
-    return msgspec.to_builtins(value, str_keys=True)
+    return msgspec.to_builtins(value, str_keys=True, enc_hook=_dump_model)
 
 
-def identify(arguments: tuple[Any, ...]) -> str:
-    """Describes the arguments of a step by the data in them. A connection or a function counts as nothing."""
-    try:
-        return msgspec.json.encode(arguments, enc_hook=lambda _: None, order="deterministic").decode()
-    except (TypeError, ValueError, RecursionError, msgspec.EncodeError):
-        return ""
+def _dump_model(value: Any) -> Any:
+    kind = type(value)
+    if not is_model(kind):
+        raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
+    plain = value.model_dump(mode="json", by_alias=True, round_trip=True)
+    loaded = _load_model(kind, plain)
+    # A model masks its secrets, and leaves out excluded fields.
+    if dict(with_zones(loaded, zones_of(value))) != dict(value):
+        raise TypeError(f"{value!r:.200} would return as {loaded!r:.200}")
+    return plain
+
+
+def _load_model(kind: Any, plain: Any) -> Any:
+    """A strict model takes a string for a time or a decimal only from JSON text."""
+    return kind.model_validate_json(json.dumps(plain))
 
 
 def attribute_codecs(cls: type) -> dict[str, Codec]:
@@ -105,14 +128,14 @@ def result_codec(function: Any) -> Codec:
     """Returns that of the result of a step's function, which may be a new closure each time."""
     annotation = getattr(function, "__annotations__", {}).get("return", Any)
     if annotation in (Any, None, "None"):
-        return _cached_codec(Any)
+        return cached_codec(Any)
     try:
-        return _cached_codec(_resolve(annotation, function))
+        return cached_codec(_resolve(annotation, function))
     except TypeError:  # The annotation is not hashable.
         return Codec(_resolve(annotation, function))
 
 
-_cached_codec = functools.lru_cache(maxsize=1024)(Codec)
+cached_codec = functools.lru_cache(maxsize=1024)(Codec)
 
 
 def _annotations(cls: type) -> dict[str, Any]:

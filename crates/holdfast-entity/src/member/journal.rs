@@ -256,7 +256,8 @@ impl Journal {
             .unwrap_or(self.runtime.handler_timeout)
             .min(MAX_STEP_TIMEOUT);
         if let Some(keys) = self.keys.get() {
-            asked.request_id = keys.for_effect(&asked, self.is_durable);
+            let compares_arguments = self.is_durable || self.state.lock().replay.has_rules();
+            asked.request_id = keys.for_effect(&asked, compares_arguments);
         }
         let run = async {
             let mut tries = 0;

@@ -195,7 +195,7 @@ impl Run {
         options: RunOptions,
         mut action: impl FnMut(String) -> F,
     ) -> Outcome {
-        let key = self.keys.for_effect(&asked, self.is_durable);
+        let key = self.keys.for_effect(&asked, true);
         let limit = options.timeout.unwrap_or(super::MESSAGE_TIMEOUT);
         let perform = async {
             let _working = self.open(|task| &mut task.working);

@@ -170,6 +170,41 @@ async fn old_state_is_migrated_and_new_state_is_refused() {
     assert_eq!(add(&kit, "p/a", 0).await, Err(ErrorKind::Schema));
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Team {
+    #[serde(alias = "count")]
+    size: u32,
+    members: Vec<Probe>,
+}
+
+#[tokio::test(start_paused = true)]
+async fn fields_of_newer_code_are_kept_or_the_change_is_refused() {
+    async fn grow(team: &mut Team, _: &mut Context, (): ()) -> Result {
+        team.size += 1;
+        Ok(())
+    }
+    async fn reverse(team: &mut Team, _: &mut Context, (): ()) -> Result {
+        team.members.reverse();
+        Ok(())
+    }
+    let kit = TestKit::new(
+        EntityType::new("t")
+            .method("grow", grow)
+            .method("reverse", reverse),
+    );
+    let members = json!([{"value": 1, "log": [], "name": "ann"}, {"value": 2, "log": []}]);
+    kit.set_state("t/a", 1, json!({"count": 1, "members": members, "motto": "go"}))
+        .unwrap();
+    assert_eq!(kit.call("t/a", "grow", ()).await, Ok(()));
+    let error = kit.call::<()>("t/a", "reverse", ()).await.unwrap_err();
+    assert!(
+        error.message.contains("the stored field members.0.name"),
+        "{error}"
+    );
+    let expected = json!({"size": 2, "members": members, "motto": "go"});
+    assert_eq!(kit.state("t/a"), Ok(Some(expected)));
+}
+
 async fn nap((): &mut (), ctx: &mut Context, seconds: u32) -> Result {
     Ok(ctx.sleep(seconds * SECOND).await?)
 }
@@ -208,19 +243,22 @@ async fn keys((): &mut (), ctx: &mut Context, _: u32) -> Result<Vec<String>> {
 }
 
 async fn bare((): &mut (), ctx: &mut Context, (): ()) -> Result<String> {
-    let quote = || ctx.step("quote").run(|_| async { Ok(()) });
-    quote().await?;
-    Ok(quote()
-        .await
-        .err()
-        .map(|error| error.to_string())
-        .unwrap_or_default())
+    ctx.run("quote", || async { Ok(()) }).await?;
+    let again = [
+        ctx.run("quote", || async { Ok(()) }).await,
+        ctx.step("quote").run(|_| async { Ok(()) }).await,
+    ];
+    Ok(format!("{again:?}"))
 }
 
 #[tokio::test(start_paused = true)]
 async fn steps_that_only_their_order_tells_apart_are_refused() {
-    let error: String = workflows().call("w/a", "bare", ()).await.unwrap();
-    assert!(error.contains("occurs again without an argument"), "{error}");
+    let errors: String = workflows().call("w/a", "bare", ()).await.unwrap();
+    assert_eq!(
+        errors.matches("occurs again without an argument").count(),
+        2,
+        "{errors}"
+    );
 }
 
 fn workflows() -> TestKit {

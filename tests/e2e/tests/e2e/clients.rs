@@ -182,7 +182,10 @@ async fn python_etcd3_works_unchanged() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn python_client_works() -> Result<()> {
     // The build tools are in the cached environment, so that only the first run needs a package index.
-    let interpreter = python(&["grpcio-tools", "msgspec", "setuptools>=77"], "holdfast-package")?;
+    let interpreter = python(
+        &["grpcio-tools", "msgspec", "pydantic>=2", "setuptools>=77"],
+        "holdfast-sdk",
+    )?;
     let root = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("../..");
     let out = Command::new(&interpreter)
         .args(["-m", "pip", "install", "-q", "--no-index", "--no-build-isolation"])
@@ -199,6 +202,9 @@ async fn python_client_works() -> Result<()> {
         "test_client.py",
         "test_api.py",
         "test_entity.py",
+        "test_natural_code.py",
+        "test_random_handlers.py",
+        "test_results.py",
         "test_values.py",
     ] {
         run_python(&interpreter, &format!("clients/python/tests/{script}"), &cluster)?;

@@ -169,7 +169,7 @@ async fn invocations_are_listed_and_cancelled_and_the_guard_protects_entities() 
         Ok((running["delay_ms"].as_u64() > Some(0)).then_some(running))
     })
     .await?;
-    assert_eq!(running["invocation"]["journal"][0]["result"]["payload"], "tired");
+    assert_eq!(running["invocation"]["journal"][1]["result"]["payload"], "tired");
     program.check(
         "entity invocations notes --journal",
         0,

@@ -2,7 +2,7 @@
 
 use super::Journal;
 use crate::error::{Outcome, from_response};
-use crate::replay::{Branch, marker};
+use crate::replay::{Branch, RULES, marker};
 use crate::v1;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -42,7 +42,7 @@ impl Journal {
     pub(crate) fn patched(&self, name: &str, is_deprecated: bool) -> bool {
         let mut state = self.state.lock();
         let branch = state.replay.branch(name);
-        state.uses_signals |= branch != Branch::Old;
+        state.uses_signals |= branch != Branch::Old && name != RULES;
         if branch == Branch::Unmarked && self.is_recorded {
             state.add_marker(marker(name, is_deprecated));
         }

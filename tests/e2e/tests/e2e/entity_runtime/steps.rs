@@ -130,11 +130,11 @@ async fn parent(_: &mut u64, ctx: &mut Context, (children, sleep_ms): (u64, u64)
 
 /// Has a journal of several pages.
 async fn hoard(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
-    for _ in 0..8 {
-        ctx.run("fetch", || async {
-            Ok(note(ctx, "fetch").to_string().repeat(200_000))
-        })
-        .await?;
+    for page in 0..8 {
+        ctx.step("fetch")
+            .argument(page)
+            .run(|_| async { Ok(note(ctx, "fetch").to_string().repeat(200_000)) })
+            .await?;
     }
     Ok(ctx.sleep(Duration::from_millis(1500)).await?)
 }
@@ -143,11 +143,13 @@ async fn hoard(_: &mut u64, ctx: &mut Context, (): ()) -> Handled {
 async fn branches(_: &mut u64, ctx: &mut Context, (): ()) -> Handled<Vec<u64>> {
     let ctx = &*ctx;
     let branch = |number: u64| async move {
-        ctx.run("quote", || async move {
-            Ok(wait_count("a/branches pay", 1 - number).await?)
-        })
-        .await?;
-        ctx.run("pay", || async move { Ok(100 * note(ctx, "pay") + number) })
+        ctx.step("quote")
+            .argument(0)
+            .run(|_| async move { Ok(wait_count("a/branches pay", 1 - number).await?) })
+            .await?;
+        ctx.step("pay")
+            .argument(0)
+            .run(|_| async move { Ok(100 * note(ctx, "pay") + number) })
             .await
     };
     let receipts = try_join_all([branch(0), branch(1)]).await?;

@@ -1,0 +1,171 @@
+"""Watches the tasks of one run of a handler for what a replay could not repeat.
+
+A timeout of asyncio follows this process's clock, so it is lost when the handler leaves memory and starts
+again in each replay. A step that the handler does not await would end with the handler. To see both, the SDK
+wraps the event loop's methods that start tasks and timers. Outside a handler, the wrappers only pass on.
+
+Invariants:
+- No step is in progress while a timeout is pending in its task, or in a task that has started that one.
+- A handler succeeds only after each of its effects has ended or was cancelled.
+- After a refusal, no step begins and the handler fails, even if it has caught the error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NoReturn, Optional
+
+#: The modules whose timers are the timeouts of `timeout`, `wait_for`, `wait` and `as_completed`.
+TIMEOUT_MODULES = ("asyncio.timeouts", "asyncio.tasks")
+
+Task = Optional["asyncio.Task[Any]"]
+Step = Coroutine[Any, Any, Any]
+
+#: Unset in the function of a step, which may do anything.
+current: ContextVar[Branches | None] = ContextVar("holdfast.entity.branches", default=None)
+
+
+@dataclass
+class _Running:
+    description: str
+    task: Task
+    #: Completes when the step has ended. A sleep or a wait has none, because it can be left behind.
+    ended: asyncio.Future[None] | None
+
+
+class Branches:
+    """The tasks, timeouts and steps of one run of a handler."""
+
+    def __init__(self) -> None:
+        self.refusal: RuntimeError | None = None
+        #: Whether the rules apply. They do not in an invocation that began without them.
+        self.is_strict = False
+        self.has_ended = False
+        self._has_returned = False
+        self._parents: dict[Task, Task] = {}
+        self._timeouts: list[tuple[Task, asyncio.TimerHandle]] = []
+        self._unstarted: dict[object, tuple[str, Step]] = {}
+        self._running: dict[object, _Running] = {}
+
+    def refuse(self, message: str) -> NoReturn:
+        self.refusal = self.refusal or RuntimeError(message)
+        raise self.refusal
+
+    def track(self, description: str, perform: Callable[[], Step], *, has_effect: bool) -> Step:
+        """Returns the coroutine of a step."""
+        token = object()
+
+        async def step() -> Any:
+            self._unstarted.pop(token, None)
+            task = asyncio.current_task()
+            if self.is_strict:
+                self._check_start(description, task, has_effect)
+            ended = asyncio.get_running_loop().create_future() if has_effect else None
+            self._running[token] = _Running(description, task, ended)
+            try:
+                return await perform()
+            finally:
+                del self._running[token]
+                if ended:
+                    ended.set_result(None)
+
+        coroutine = step()
+        self._unstarted[token] = (description, coroutine)
+        return coroutine
+
+    async def finish(self, iterations: int) -> None:
+        """Follows the handler's return. Its other tasks get `iterations` of the loop to reach a step."""
+        await self._let_tasks_run(iterations)
+        if not self.is_strict:
+            return
+        for description, step in self._unstarted.values():
+            if inspect.getcoroutinestate(step) == inspect.CORO_CREATED:
+                self.refuse(f"{description} was never awaited, so it has not happened")
+        self._has_returned = True
+        if effects := [step.ended for step in self._running.values() if step.ended]:
+            await asyncio.wait(effects)
+            await self._let_tasks_run(iterations)
+        if self.refusal:
+            raise self.refusal
+
+    def note_task(self, task: Task) -> None:
+        self._parents[task] = asyncio.current_task()
+
+    def note_timeout(self, handle: asyncio.TimerHandle) -> None:
+        task = asyncio.current_task()
+        self._timeouts = [*self._pending_timeouts(), (task, handle)]
+        for step in self._running.values():
+            if self.is_strict and task in self._lineage(step.task):
+                handle.cancel()
+                self._refuse_timeout(step.description)
+
+    async def _let_tasks_run(self, iterations: int) -> None:
+        for _ in range(iterations):
+            if all(task.done() for task in self._parents if task):
+                return
+            await asyncio.sleep(0)
+
+    def _check_start(self, description: str, task: Task, has_effect: bool) -> None:
+        if self.refusal:
+            raise self.refusal
+        if self._has_returned and has_effect:
+            self.refuse(f"{description} began after the handler had returned; await or cancel its task")
+        if any(owner in self._lineage(task) for owner, _ in self._pending_timeouts()):
+            self._refuse_timeout(description)
+
+    def _refuse_timeout(self, description: str) -> NoReturn:
+        self.refuse(
+            f"{description} is inside a timeout of asyncio, which a replay cannot repeat; "
+            "pass `timeout` to `ctx.wait_for` or `ctx.run`, or race the step against `ctx.sleep`"
+        )
+
+    def _pending_timeouts(self) -> list[tuple[Task, asyncio.TimerHandle]]:
+        now = asyncio.get_running_loop().time()
+        return [
+            (task, timer) for task, timer in self._timeouts if not timer.cancelled() and timer.when() > now
+        ]
+
+    def _lineage(self, task: Task) -> Iterator[Task]:
+        while task:
+            yield task
+            task = self._parents.get(task)
+
+
+def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Makes the loop report the tasks and timeouts that handlers start."""
+    if "create_task" in vars(loop):
+        return
+    create_task = loop.create_task
+
+    def create_watched_task(*arguments: Any, **options: Any) -> asyncio.Task[Any]:
+        task = create_task(*arguments, **options)
+        if (branches := current.get()) and not branches.has_ended:
+            branches.note_task(task)
+        return task
+
+    def watch_timers(schedule: Callable[..., asyncio.TimerHandle]) -> Callable[..., asyncio.TimerHandle]:
+        def schedule_watched(
+            time: float, callback: Any, *arguments: Any, **options: Any
+        ) -> asyncio.TimerHandle:
+            handle = schedule(time, callback, *arguments, **options)
+            is_timeout = getattr(callback, "__module__", "") in TIMEOUT_MODULES
+            if (
+                is_timeout
+                and hasattr(handle, "when")
+                and (branches := current.get())
+                and not branches.has_ended
+            ):
+                branches.note_timeout(handle)
+            return handle
+
+        return schedule_watched
+
+    vars(loop).update(
+        create_task=create_watched_task,
+        call_at=watch_timers(loop.call_at),
+        call_later=watch_timers(loop.call_later),
+    )
