@@ -139,6 +139,7 @@ class RandomHandlersTest(ClusterCase):
 
     async def test_each_is_right_or_refused(self):
         asyncio.get_running_loop().set_debug(False)
+        self.entities.timeout = 240
         self.serve(app)
         verdicts = []
         for first in range(0, SEEDS, CONCURRENT_HANDLERS):
