@@ -251,7 +251,7 @@ class App:
         current.set(branches)
         try:
             instance, unchanged = kind.load(invocation)
-            arguments = (instance, Context(bridge, invocation, effects, branches, self._threads), *arguments)
+            arguments = (instance, Context(bridge, invocation, effects, self._threads), *arguments)
             if method.is_async:
                 response = await method.function(*arguments)
             else:

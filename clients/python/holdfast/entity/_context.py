@@ -103,7 +103,7 @@ class Context:
     """
 
     def __init__(
-        self, bridge: Bridge, invocation: Message, effects: Message, branches: Branches, threads: Executor
+        self, bridge: Bridge, invocation: Message, effects: Message, threads: Executor | None = None
     ) -> None:
         #: This entity's `TYPE/ID`.
         self.entity: str = invocation["entity"]
@@ -122,7 +122,7 @@ class Context:
         self._request = invocation
         self._bare_steps: set[str] = set()
         self._identities = StepIdentities()
-        self._branches = branches
+        self._branches = current.get() or Branches()
         self._patches: dict[str, bool] = {}
 
     def ref(self, cls: type[E], entity_id: str, *, read_only: bool = False) -> E:
