@@ -71,21 +71,21 @@ class _Type:
         """Resolved on first use, because annotations can name classes that are defined later."""
         return attribute_codecs(self.cls)
 
+    @cached_property
+    def timed_attributes(self) -> list[str]:
+        """Those that can hold a `datetime`."""
+        return [name for name, codec in self.attributes.items() if codec.has_times]
+
     def dump(self, instance: object) -> str:
         """Returns the state to store."""
         codec, items = self.attributes.get, vars(instance).items()
         state = {name: codec(name, UNTYPED).store(name, value) for name, value in items}
-        if zones := zones_of(self._attributes_with_times(instance)):
+        if self.timed_attributes and (zones := zones_of(self._timed_values(instance))):
             state[ZONES] = zones
         return encode(state)
 
-    def _attributes_with_times(self, instance: object) -> dict[str, Any]:
-        values = vars(instance)
-        return {
-            name: values[name]
-            for name, codec in self.attributes.items()
-            if codec.has_times and name in values
-        }
+    def _timed_values(self, instance: object) -> dict[str, Any]:
+        return {name: vars(instance)[name] for name in self.timed_attributes if name in vars(instance)}
 
     def load(self, invocation: Message) -> tuple[object, str | None]:
         """Returns the entity, and the state that does not need to be stored again."""
@@ -100,7 +100,8 @@ class _Type:
                 state = self.migrate(invocation["schema"], state)
             for name, value in state.items():
                 vars(instance)[name] = self.attributes.get(name, UNTYPED).load(value)
-            vars(instance).update(with_zones(self._attributes_with_times(instance), zones))
+            if zones:
+                vars(instance).update(with_zones(self._timed_values(instance), zones))
         if stored is None or invocation["read_only"]:
             return instance, self.dump(instance)
         return instance, None if is_old else stored
@@ -257,7 +258,8 @@ class App:
             else:
                 loop = asyncio.get_running_loop()
                 response = await loop.run_in_executor(self._threads, method.function, *arguments)
-            await branches.finish(REACTION_ITERATIONS)
+            if branches.is_used():
+                await branches.finish(REACTION_ITERATIONS)
             effects["response"] = encode(response)
             if "delete" not in effects and (state := kind.dump(instance)) != unchanged:
                 effects["state"] = state

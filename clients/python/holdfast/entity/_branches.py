@@ -33,8 +33,10 @@ current: ContextVar[Branches | None] = ContextVar("holdfast.entity.branches", de
 class _Running:
     description: str
     task: Task
-    #: Completes when the step has ended. A sleep or a wait has none, because it can be left behind.
-    ended: asyncio.Future[None] | None
+    #: False for a sleep or a wait, which can be left behind.
+    has_effect: bool
+    #: Completes when the step has ended, if the handler waits for that.
+    ended: asyncio.Future[None] | None = None
 
 
 class Branches:
@@ -64,18 +66,20 @@ class Branches:
             task = asyncio.current_task()
             if self.is_strict:
                 self._check_start(description, task, has_effect)
-            ended = asyncio.get_running_loop().create_future() if has_effect else None
-            self._running[token] = _Running(description, task, ended)
+            self._running[token] = running = _Running(description, task, has_effect)
             try:
                 return await perform()
             finally:
                 del self._running[token]
-                if ended:
-                    ended.set_result(None)
+                if running.ended:
+                    running.ended.set_result(None)
 
         coroutine = step()
         self._unstarted[token] = (description, coroutine)
         return coroutine
+
+    def is_used(self) -> bool:
+        return self.is_strict or bool(self._parents)
 
     async def finish(self, iterations: int) -> None:
         """Follows the handler's return. Its other tasks get `iterations` of the loop to reach a step."""
@@ -86,7 +90,12 @@ class Branches:
             if inspect.getcoroutinestate(step) == inspect.CORO_CREATED:
                 self.refuse(f"{description} was never awaited, so it has not happened")
         self._has_returned = True
-        if effects := [step.ended for step in self._running.values() if step.ended]:
+        effects = []
+        for running in self._running.values():
+            if running.has_effect:
+                running.ended = asyncio.get_running_loop().create_future()
+                effects.append(running.ended)
+        if effects:
             await asyncio.wait(effects)
             await self._let_tasks_run(iterations)
         if self.refusal:
@@ -114,7 +123,7 @@ class Branches:
             raise self.refusal
         if self._has_returned and has_effect:
             self.refuse(f"{description} began after the handler had returned; await or cancel its task")
-        if any(owner in self._lineage(task) for owner, _ in self._pending_timeouts()):
+        if self._timeouts and any(owner in self._lineage(task) for owner, _ in self._pending_timeouts()):
             self._refuse_timeout(description)
 
     def _refuse_timeout(self, description: str) -> NoReturn:

@@ -43,6 +43,8 @@ class StepIdentities:
         """Notes a step. Returns whether an earlier one with its name and data has done something else."""
         inputs = _expand([function, *hidden], [])
         earlier = self._inputs.setdefault((name, data), inputs)
+        if earlier is inputs:
+            return False
         return len(earlier) != len(inputs) or not all(map(_is_same, earlier, inputs))
 
 
