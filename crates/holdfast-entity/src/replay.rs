@@ -13,7 +13,7 @@ use std::time::Duration;
 pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The deprecated patch with which each SDK begins a journal. A journal without it finishes under the rules that it began with:
-/// steps can be told apart only by their order, and the arguments of a `run` count only in a durable handler.
+/// steps may differ in nothing but their order, and the arguments of a `run` count only in a durable handler.
 pub(crate) const RULES: &str = "holdfast-rules-2";
 
 type Turn = (u32, usize);
