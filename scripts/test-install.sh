@@ -225,7 +225,7 @@ step_cargo_package() {
     # A new target directory, because cached output of a build script would hide its need for protoc.
     (cd "$root" && PATH="$work/no-protoc:$HOME/.cargo/bin:$PATH" PROTOC="$work/no-protoc/protoc" \
         cargo package --locked --allow-dirty --target-dir "$work/target" \
-            -p holdfast-id -p holdfast-file -p holdfast-api -p holdfast-tls -p holdfast-client -p holdfast-entity)
+            -p holdfast-id -p holdfast-cron -p holdfast-file -p holdfast-api -p holdfast-tls -p holdfast-client -p holdfast-entity)
 }
 
 step_cargo_install() {

@@ -43,7 +43,7 @@ class Purchase:
     deadline: float = 86_400
 
 
-@app.entity("order", block_when_parked=True)
+@app.entity("order")
 class Order:
     status = "new"
 

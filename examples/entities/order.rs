@@ -95,7 +95,6 @@ async fn main() -> Result {
         .method("put_back", Stock::put_back);
     let order = EntityType::new("order")
         .method("place", Order::place)
-        .durable("place")
-        .block_when_parked(true);
+        .durable("place");
     Ok(App::new().entity(stock).entity(order).run().await?)
 }

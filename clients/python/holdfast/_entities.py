@@ -47,6 +47,7 @@ class EntityMethods(Transport):
             payload=encode(argument).encode(),
             kind=kind,
             request_id=request_id or uuid.uuid4().hex,
+            generated_id=not request_id,
             delay_ms=millis(delay),
             traceparent=trace.get("traceparent"),
             tracestate=trace.get("tracestate"),
@@ -80,6 +81,7 @@ class EntityMethods(Transport):
             payload=encode(value).encode(),
             kind=pb.CALL_SIGNAL,
             request_id=signal_id or uuid.uuid4().hex,
+            generated_id=not signal_id,
             signaled_request_id=request_id,
         )
         self._call_entity(pb.CallEntityRequest(namespace=namespace, name=name, call=call))

@@ -301,7 +301,11 @@ class Client(
     def submit_job(self, name: str, data: str, *, token: str = "", namespace: str = "default") -> pb.Job:
         """Enqueues a job. `token` is its idempotency key; the default is random, so retries are safe."""
         request = pb.SubmitJobRequest(
-            namespace=namespace, name=name, token=token or uuid.uuid4().hex, data=data
+            namespace=namespace,
+            name=name,
+            token=token or uuid.uuid4().hex,
+            data=data,
+            generated_token=not token,
         )
         return self._unary("Jobs.Submit", request, pb.Job, Retry.IDEMPOTENT)
 

@@ -582,14 +582,14 @@ class ClusterCase(unittest.IsolatedAsyncioTestCase):
         self.client.apply_service(self.name, pb.Spec(external=True, entities=options))
         self.entities = await enter(self, Entities(self.name, timeout=TIMEOUT_SECONDS))
 
-    def serve(self, app):
+    def serve(self, app, service=None):
         stop = asyncio.Event()
-        self.member = asyncio.ensure_future(app.serve(stop, self.name))
+        self.member = member = asyncio.ensure_future(app.serve(stop, service or self.name))
 
         async def drain():
             stop.set()
             with suppress(EntityError):
-                await self.member
+                await member
 
         self.addAsyncCleanup(drain)
 

@@ -1,16 +1,20 @@
 //! Applies entity commands. This module has those about members and imports; [`commit`] has the handlers', and
 //! [`manage`] the operators'.
 
+mod actions;
 mod cancellation;
 mod cascade;
+mod children;
 mod commit;
 mod edit;
 mod invocation;
 mod mailbox;
 mod manage;
+mod permits;
 mod rewind;
 mod signals;
 mod supervision;
+mod timers;
 pub(crate) mod validation;
 
 use bytes::Bytes;
@@ -42,6 +46,8 @@ struct Store<'c, 'v> {
     quota_bytes: u64,
     /// See [`EntityCommand::has_signals`].
     has_signals: bool,
+    /// See [`EntityCommand::has_schedules`].
+    has_schedules: bool,
 }
 
 /// Handles `Entity`.
@@ -55,9 +61,14 @@ pub(crate) fn apply(
         quota_bytes: context.metadata(space)?.quota_bytes(),
         usage: usage.clone(),
         has_signals: command.has_signals,
+        has_schedules: command.has_schedules,
         context,
         space,
     };
+    if command.has_schedules {
+        let context = &store.context;
+        store.usage.catch_up(context.clock_ms(), context.state.wall_ms);
+    }
     let mut result = CommandResult::Empty(Empty {});
     match command
         .change
@@ -84,6 +95,11 @@ pub(crate) fn apply(
 }
 
 impl Store<'_, '_> {
+    /// The [application's clock](crate::clock).
+    fn clock_ms(&self) -> u64 {
+        self.usage.clock_ms(self.context.clock_ms())
+    }
+
     /// Whether the log has reached the format from which mailboxes overflow, retries wait longer and deaths are recorded.
     fn has_overflow(&self) -> bool {
         self.context.state.format >= ROLLOUTS_FORMAT
@@ -112,7 +128,7 @@ impl Store<'_, '_> {
 
     fn record_end(&mut self, member: &Member) {
         if self.has_overflow() && !member.draining {
-            self.usage.died_ms = self.context.clock_ms();
+            self.usage.died_ms = self.clock_ms();
         }
     }
 
@@ -162,6 +178,7 @@ impl Store<'_, '_> {
             lost_generation: known.map_or(0, |known| known.lost_generation),
             ..heartbeat.member.clone()
         })?;
+        self.unpark_timers()?;
         Ok(self.sweep(SWEPT_PER_HEARTBEAT)?)
     }
 
@@ -231,7 +248,7 @@ impl Store<'_, '_> {
             let text = "cannot restore entities into a service that has had members or another restore";
             return Err(refusal(RefusalKind::Stale, text).into());
         }
-        let clock_ms = self.context.clock_ms();
+        let clock_ms = self.clock_ms();
         self.usage.request_retention_ms = self.usage.request_retention_ms.max(import.request_retention_ms);
         self.usage.importing = true;
         let mut edit = Edit::new(self);

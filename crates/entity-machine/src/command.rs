@@ -9,6 +9,10 @@ use super::{Member, Message, NamedEntity, State, Step, StepRef, Supervision};
 use machine::command::Body;
 use machine::guard::Initiator;
 use machine::record::encode;
+use types::ClusterVersion;
+
+/// The first version at which all controllers know children, schedules, permits and the longer retention of chosen request ids.
+pub const SCHEDULES_VERSION: ClusterVersion = ClusterVersion(16);
 
 /// A change to the entities of a service. It is never proposed in a session.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -18,6 +22,9 @@ pub struct EntityCommand {
     /// Always set, except in the logs of formats 13 and 14, whose commands are applied by the rules of their time.
     #[prost(bool, tag = "15")]
     pub has_signals: bool,
+    /// Set from [`SCHEDULES_VERSION`] on. The application's clock then counts outages, and a failing timer does not stay parked.
+    #[prost(bool, tag = "14")]
+    pub has_schedules: bool,
 }
 
 /// The kinds of [`EntityCommand`]. Only a commit, a send and a cancellation have a result other than `Empty`.
@@ -54,12 +61,20 @@ pub enum EntityChange {
     Replayed(ReplayVerdict),
 }
 
+impl EntityChange {
+    /// The command for a cluster at `version`.
+    pub fn at_version(self, version: ClusterVersion) -> Body {
+        Body::Entity(encode(&EntityCommand {
+            change: Some(self),
+            has_signals: true,
+            has_schedules: version >= SCHEDULES_VERSION,
+        }))
+    }
+}
+
 impl From<EntityChange> for Body {
     fn from(change: EntityChange) -> Body {
-        Body::Entity(encode(&EntityCommand {
-            change: Some(change),
-            has_signals: true,
-        }))
+        change.at_version(types::epoch::CLUSTER_VERSION_OLDEST)
     }
 }
 
@@ -173,6 +188,8 @@ pub struct InvocationUpdate {
     pub progress: Option<Bytes>,
     #[prost(bool, tag = "9")]
     pub blocks: bool,
+    #[prost(btree_map = "uint32, message", tag = "10")]
+    pub actions: BTreeMap<u32, Action>,
 }
 
 /// The request of a new invocation.
@@ -212,6 +229,8 @@ pub struct Response {
     /// The step in whose journal it is stored instead.
     #[prost(message, optional, tag = "3")]
     pub step: Option<StepRef>,
+    #[prost(bool, tag = "4")]
+    pub is_chosen: bool,
 }
 
 /// An effect of a handler besides its state and its response.
@@ -253,6 +272,8 @@ pub enum ActionKind {
     Stop = 5,
     Resume = 6,
     Signal = 7,
+    Continue = 8,
+    Cancel = 9,
 }
 
 /// The failure of a handler.
@@ -298,6 +319,8 @@ pub struct UpdateResult {
     pub invocation: u64,
     #[prost(message, repeated, tag = "8")]
     pub steps: Vec<Step>,
+    #[prost(uint32, repeated, tag = "9")]
+    pub queued: Vec<u32>,
 }
 
 /// Whether an [`Update`] was applied, and why not.
@@ -408,7 +431,7 @@ pub struct Import {
     /// Responses, steps and overflowing messages, which follow all entities.
     #[prost(message, repeated, tag = "6")]
     pub records: Vec<ImportedRecord>,
-    /// With responses, [`super::Usage::request_retention_ms`] of the source.
+    /// With responses, the longest retention among those of the source.
     #[prost(uint64, tag = "7")]
     pub request_retention_ms: u64,
 }

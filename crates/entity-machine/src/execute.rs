@@ -37,13 +37,14 @@ pub(crate) fn execute(
     leader_clock_ms: u64,
     query: &EntityQuery,
 ) -> Result<EntityQueryResult, CommandError> {
-    let applied_ms = ownership::clock_ms(view, space.slot, 0)?;
+    let usage = read::usage(view, space)?;
+    let partition_ms = ownership::clock_ms(view, space.slot, leader_clock_ms)?;
     let reader = Reader {
         view,
         space,
         application: read::application(view, space)?.unwrap_or_default(),
-        applied_ms,
-        clock_ms: ownership::clock_ms(view, space.slot, leader_clock_ms)?,
+        applied_ms: ownership::clock_ms(view, space.slot, 0)?,
+        clock_ms: usage.clock_ms(partition_ms),
     };
     let mut result = EntityQueryResult {
         clock_ms: reader.clock_ms,
@@ -51,13 +52,12 @@ pub(crate) fn execute(
     };
     match &query.kind {
         Some(EntityQueryKind::Load(load)) => {
-            let usage = read::usage(view, space)?;
             result.loaded = reader.load(load, &usage)?;
             result.died_ms = usage.died_ms;
             return Ok(result);
         }
         Some(EntityQueryKind::Scan(scan)) => {
-            reader.scan(scan, &mut result)?;
+            reader.scan(scan, &usage, &mut result)?;
             return Ok(result);
         }
         Some(EntityQueryKind::Application(_)) => {
@@ -65,7 +65,8 @@ pub(crate) fn execute(
             let service = service.ok_or_else(|| refusal(RefusalKind::NotFound, "service not found"))?;
             result.options = read::options(view, space, service.version)?;
             result.members = read::members(view, space)?;
-            result.usage = read::usage(view, space)?;
+            result.clock_ms = partition_ms;
+            result.usage = usage;
             result.quota_bytes = read::quota_bytes(view, space, &result.usage)?;
         }
         Some(EntityQueryKind::List(list)) if list.finished => {
@@ -80,9 +81,7 @@ pub(crate) fn execute(
             crate::apply::validation::request(name, id)
                 .map_err(|text| refusal(RefusalKind::Invalid, text))?;
             let entity = read::entity(view, space, name)?.unwrap_or_default();
-            let progress = reader
-                .lookup(name, &entity, &read::usage(view, space)?)
-                .progress(id)?;
+            let progress = reader.lookup(name, &entity, &usage).progress(id)?;
             let unknown = || format!("{name} has not stored request {id:?}, or no longer remembers it");
             let (state, outcome) = progress.ok_or_else(|| refusal(RefusalKind::NotFound, unknown()))?;
             result.request_state = state as i32;
@@ -102,7 +101,9 @@ struct Reader<'a> {
     view: &'a dyn View,
     space: Space,
     application: Application,
+    /// The partition clock at the last applied entry.
     applied_ms: u64,
+    /// The application's clock now.
     clock_ms: u64,
 }
 
@@ -295,7 +296,7 @@ impl Reader<'_> {
         Ok(responses)
     }
 
-    fn scan(&self, scan: &Scan, result: &mut EntityQueryResult) -> Result<(), ViewError> {
+    fn scan(&self, scan: &Scan, usage: &Usage, result: &mut EntityQueryResult) -> Result<(), ViewError> {
         let (index, until_ms) = if scan.keep_active {
             (Index::KeepActive, 1)
         } else {
@@ -323,7 +324,7 @@ impl Reader<'_> {
         result.next = rest.map_or_else(Bytes::new, |key| key.slice(PREFIX_BYTES..));
         if !scan.keep_active {
             // Later commits add no entry before the applied clock.
-            let future = at(self.applied_ms);
+            let future = at(usage.clock_ms(self.applied_ms));
             let low_water = first.filter(|first| *first < future).unwrap_or(future);
             result.low_water = low_water.max(from).slice(PREFIX_BYTES..);
         }

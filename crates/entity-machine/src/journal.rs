@@ -174,7 +174,7 @@ pub struct Step {
     /// An encoded [`Outcome`].
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub result: Option<Bytes>,
-    /// The id of the invocation that the callee has opened for this call, or 0. Only that can then store the result.
+    /// The id of the invocation that the callee has opened for this call, or of a child's message, or 0. Only that can then store the result.
     #[prost(uint64, tag = "10")]
     pub callee: u64,
     #[prost(bool, tag = "11")]
@@ -184,6 +184,23 @@ pub struct Step {
     /// Whether its effect has happened, although its result is an error because the real one could not be stored.
     #[prost(bool, tag = "13")]
     pub is_unstorable: bool,
+    /// Only in a command: the number of permits for its name. `due_ms` is then its timeout.
+    #[prost(uint32, tag = "14")]
+    pub concurrency: u32,
+}
+
+/// A step's place in the queue of those with its name. The first of them may run.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Permit {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(uint64, tag = "2")]
+    pub invocation: u64,
+    #[prost(uint32, tag = "3")]
+    pub step: u32,
+    /// When it lapses, because the step's member may have died.
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
 }
 
 /// The kinds of [`Step`], numbered as in the public API.
@@ -198,12 +215,19 @@ pub enum StepKind {
     Wait = 5,
     Patch = 6,
     DeprecatedPatch = 7,
+    Send = 8,
+    Child = 9,
 }
 
 impl StepKind {
     /// Whether such a step only notes what the handler has seen, and begins with its result.
     pub(crate) fn is_observation(self) -> bool {
         matches!(self, StepKind::Read | StepKind::Patch | StepKind::DeprecatedPatch)
+    }
+
+    /// Whether such a step comes with an action, which the commit that begins it performs.
+    pub(crate) fn has_action(self) -> bool {
+        matches!(self, StepKind::Send | StepKind::Child)
     }
 
     /// Whether it belongs to signals, which the journals of format 14 lack.
@@ -221,6 +245,7 @@ impl Step {
     /// Whether it has ended with an error other than a rejection, or only delays the next try of such a step.
     pub(crate) fn is_failure(&self) -> bool {
         match &self.result {
+            Some(_) if self.kind().has_action() => false,
             Some(result) => !self.is_unstorable && Outcome::read(result).is_failure(),
             None => self.kind() == StepKind::Backoff,
         }

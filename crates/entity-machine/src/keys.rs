@@ -9,7 +9,7 @@ use machine::record::Space;
 use machine::record::key::{self, Kind};
 use machine::view::ViewError;
 
-/// The indexes over entities. Only [`Index::Due`] uses the time in its keys.
+/// The indexes over entities. Only [`Index::Due`] and [`Index::Unpark`] use the time in its keys.
 #[derive(Clone, Copy)]
 pub(crate) enum Index {
     Due = 1,
@@ -19,6 +19,8 @@ pub(crate) enum Index {
     /// By the parent's name and then the child's.
     Child = 5,
     Cascade = 6,
+    /// The entities with a parked timer that is retried without an operator.
+    Unpark = 7,
 }
 
 /// A key with the given parts as its family key.
@@ -83,7 +85,10 @@ pub(crate) fn overflow_name(family_key: &[u8]) -> Result<&str, ViewError> {
 impl Entity {
     /// The keys of its index records.
     pub fn index_keys(&self, space: Space, name: &str) -> Vec<Bytes> {
+        let unpark_times = self.parked.iter().map(|message| message.unpark_ms);
+        let unpark_ms = unpark_times.filter(|time_ms| *time_ms != 0).min().unwrap_or(0);
         let entries = [
+            (unpark_ms != 0, Index::Unpark, unpark_ms),
             (self.wake_ms != 0, Index::Due, self.wake_ms),
             (self.keep_active, Index::KeepActive, 0),
             (!self.parked.is_empty(), Index::Parked, 0),

@@ -14,6 +14,7 @@
 //! - [`Usage`] counts the records, and no version or message id exceeds its sequence.
 
 mod apply;
+mod clock;
 mod command;
 mod execute;
 mod extension;
@@ -29,11 +30,11 @@ mod responses;
 pub use command::{
     Action, ActionKind, Assign, Cancel, CancelResult, Commit, CommitResult, Disconnect, EntityChange,
     EntityCommand, Failure, Heartbeat, Import, ImportedRecord, InvocationStart, InvocationUpdate, Manage,
-    ManageKind, ReplayVerdict, Response, Update, UpdateResult, UpdateStatus, Wake,
+    ManageKind, ReplayVerdict, Response, SCHEDULES_VERSION, Update, UpdateResult, UpdateStatus, Wake,
 };
 pub use extension::EXTENSION;
 pub use history::Finished;
-pub use journal::{Cancellation, Invocation, Retry, Signal, Step, StepKind, StepRef, Wait};
+pub use journal::{Cancellation, Invocation, Permit, Retry, Signal, Step, StepKind, StepRef, Wait};
 pub use query::{
     EntityQuery, EntityQueryKind, EntityQueryResult, Journal, List, Load, LoadOne, Loaded, NamedEntity,
     OpenJournals, RequestId, Scan,

@@ -153,7 +153,7 @@ pub struct List {
 /// The result of an [`EntityQuery`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct EntityQueryResult {
-    /// The partition clock. Always set.
+    /// For `Application` the partition clock, and otherwise the application's. Always set.
     #[prost(uint64, tag = "1")]
     pub clock_ms: u64,
     /// Set by `Application`, `List` and `Get`.

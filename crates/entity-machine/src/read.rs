@@ -157,7 +157,7 @@ pub struct Delays {
 
 /// Reads the delays of the entities that have been due longest.
 pub fn delays(view: &dyn View, space: Space) -> Result<Delays, ViewError> {
-    let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
+    let clock_ms = crate::clock::applied_ms(view, space)?;
     let at = |time_ms| keys::index(space, keys::Index::Due, time_ms, b"");
     let mut names = Vec::new();
     // An entity that waits for a retry is due within this time.
@@ -193,12 +193,13 @@ pub(crate) fn options(
 /// Members and the history are not copied.
 pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Result<Import, ViewError> {
     let usage = usage(view, space)?;
-    let clock_ms = ownership::clock_ms(view, space.slot, 0)?;
+    let partition_ms = ownership::clock_ms(view, space.slot, 0)?;
+    let clock_ms = usage.clock_ms(partition_ms);
     let mut import = Import {
+        request_retention_ms: usage.longest_retention_ms(),
         number: previous.map_or(0, |previous| previous.number + 1),
         sequence: usage.sequence,
         schemas: usage.schemas,
-        request_retention_ms: usage.request_retention_ms,
         ..Import::default()
     };
     let last_entity = previous.and_then(|previous| previous.entities.last());
@@ -217,7 +218,7 @@ pub fn export(view: &dyn View, space: Space, previous: Option<&Import>) -> Resul
     ] {
         let (mut from, to) = key::family(space, kind);
         if kind == Kind::EntityResponse {
-            from = keys::response(space, keys::period(clock_ms).saturating_sub(1), &[]);
+            from = keys::response(space, keys::period(partition_ms).saturating_sub(1), &[]);
         }
         let rest = visit(view, &from.max(after.clone()), &to, |key, value| {
             let is_first = bytes == 0;

@@ -1,10 +1,10 @@
-//! The records of an entity application. All times are on the partition clock.
+//! The records of an entity application. Leases are on the partition clock, and other times on the [application's](crate::clock).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{Invocation, ReplayVerdict, Signal};
+use crate::{Invocation, Permit, ReplayVerdict, Signal, StepRef};
 
 /// The method of the message that reports a child's failure to its parent.
 pub const FAILED: &str = "$failed";
@@ -111,6 +111,15 @@ pub struct Usage {
     /// The last replay check, if it has failed.
     #[prost(message, optional, tag = "22")]
     pub failed_replay: Option<ReplayVerdict>,
+    /// How far the application's clock is ahead of the partition clock.
+    #[prost(uint64, tag = "23")]
+    pub clock_offset_ms: u64,
+    /// The cluster's time at which the application's clock was 0.
+    #[prost(sint64, optional, tag = "24")]
+    pub clock_origin_ms: Option<i64>,
+    /// The steps with a limit on their concurrency that run or wait, in the order of their arrival.
+    #[prost(message, repeated, tag = "25")]
+    pub permits: Vec<Permit>,
 }
 
 /// A process that hosts entities.
@@ -324,6 +333,9 @@ impl Entity {
         {
             message.rebase(from_ms, to_ms);
         }
+        for timer in self.parked.iter_mut().filter(|message| message.unpark_ms != 0) {
+            timer.unpark_ms = to_ms.max(1);
+        }
         self.restarts_ms.clear();
         self.signals.iter_mut().for_each(|signal| signal.arrived_ms = 0);
     }
@@ -385,6 +397,15 @@ pub struct Message {
     /// Whether its entity runs nothing else while it is parked.
     #[prost(bool, tag = "15")]
     pub blocks: bool,
+    /// Whether its caller has chosen `request_id`.
+    #[prost(bool, tag = "16")]
+    pub is_chosen: bool,
+    /// For a child workflow, the step that gets its outcome.
+    #[prost(message, optional, tag = "17")]
+    pub parent_step: Option<StepRef>,
+    /// For a parked timer, when it is retried without an operator. 0 for never.
+    #[prost(uint64, tag = "18")]
+    pub unpark_ms: u64,
 }
 
 impl Message {

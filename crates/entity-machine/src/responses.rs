@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use types::entity::{CANCELLED, ENTITY_RESPONSE_RETENTION_MS};
+use types::entity::{CANCELLED, ENTITY_CHOSEN_RETENTION_MS, ENTITY_RESPONSE_RETENTION_MS};
 
 use crate::{Entity, Message, Response, Usage, keys, read};
 use machine::record::{Space, encode};
@@ -48,6 +48,7 @@ pub enum ErrorKind {
     Rejected = 2,
     Failed = 3,
     Invalid = 5,
+    Exhausted = 7,
     Cycle = 8,
 }
 
@@ -121,16 +122,24 @@ pub(crate) enum Stored {
 
 impl Usage {
     /// Returns the period under which to store a response now, and notes that lookups must include it.
-    pub(crate) fn storage_period(&mut self, clock_ms: u64) -> u64 {
-        let retention = self
-            .request_retention_ms
-            .div_ceil(ENTITY_RESPONSE_RETENTION_MS)
-            .max(1);
+    pub(crate) fn storage_period(&mut self, clock_ms: u64, is_chosen: bool) -> u64 {
+        let retention_ms = match self.request_retention_ms {
+            0 if is_chosen => ENTITY_CHOSEN_RETENTION_MS,
+            configured => configured,
+        };
+        let retention = retention_ms.div_ceil(ENTITY_RESPONSE_RETENTION_MS).max(1);
         let period = shared_period(clock_ms, retention);
         if retention > 1 {
             self.retentions.insert(retention, period);
         }
         period
+    }
+
+    /// The longest retention that is set or that a stored response has; 0 for the shortest.
+    pub(crate) fn longest_retention_ms(&self) -> u64 {
+        let periods = self.retentions.keys().max().copied().unwrap_or(0);
+        self.request_retention_ms
+            .max(periods * ENTITY_RESPONSE_RETENTION_MS)
     }
 }
 
@@ -143,6 +152,7 @@ pub(crate) struct Lookup<'a> {
     pub view: &'a dyn View,
     pub space: Space,
     pub usage: &'a Usage,
+    /// The partition clock, so that an outage does not use up the time in which a caller can retry.
     pub clock_ms: u64,
     pub name: &'a str,
     pub entity: &'a Entity,

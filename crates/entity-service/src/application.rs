@@ -108,7 +108,7 @@ impl Application {
     }
 
     pub(crate) async fn propose(&self, change: EntityChange) -> Result<Option<CommandResult>, ServerError> {
-        let command = node::command(&self.space, change.into());
+        let command = node::command(&self.space, change.at_version(self.core.map().version()));
         Ok(self
             .core
             .propose(self.space.partition, command)

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use entity_machine::{
-    Action, Cancellation, EntityQueryResult, Failure, Finished, Handover, InvocationStart, InvocationUpdate,
-    Journal, Loaded, Member, Message, NamedEntity, OutcomeError, Response, State, Step, StepRef, Supervision,
-    Update, UpdateResult, Wake,
+    Action, ActionKind, Cancellation, EntityQueryResult, Failure, Finished, Handover, InvocationStart,
+    InvocationUpdate, Journal, Loaded, Member, Message, NamedEntity, OutcomeError, Response,
+    SCHEDULES_VERSION, State, Step, StepKind, StepRef, Supervision, Update, UpdateResult, Wake,
 };
 use prost::Message as _;
 use proto::v1;
@@ -77,6 +77,7 @@ pub(crate) fn response(remembered: v1::RememberedResponse) -> Response {
         request_id: remembered.request_id,
         response: remembered.response.into(),
         step: remembered.step.map(step_ref),
+        is_chosen: remembered.chosen,
     }
 }
 
@@ -90,6 +91,7 @@ fn step_ref(link: v1::StepRef) -> StepRef {
 }
 
 fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
+    let actions = update.actions.into_iter();
     InvocationUpdate {
         id: update.id,
         start: update.start.map(|start| {
@@ -99,6 +101,7 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
                 request: (!call.request_id.is_empty()).then(|| Response {
                     request_id: call.request_id,
                     step: call.step.map(step_ref),
+                    is_chosen: start.chosen,
                     ..Response::default()
                 }),
                 method: call.method,
@@ -125,6 +128,7 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
             callee: 0,
             is_last_try: step.last_try,
             is_unstorable: false,
+            concurrency: step.concurrency,
             follows: step.follows,
         }),
         awaited: update.awaited,
@@ -132,6 +136,7 @@ fn invocation_update(update: v1::InvocationUpdate) -> InvocationUpdate {
         park: update.park,
         progress: update.progress.map(Into::into),
         blocks: update.blocks,
+        actions: actions.map(|(number, asked)| (number, action(asked))).collect(),
     }
 }
 
@@ -150,14 +155,57 @@ fn step(step: Step, clock_ms: u64) -> v1::JournalStep {
             .map(|result| v1::OwnerResponse::decode(result).unwrap_or_default()),
         last_try: step.is_last_try,
         follows: step.follows,
+        concurrency: 0,
     }
 }
 
-/// The first version at which all controllers know `Action::is_passed_on`.
-const PASSES_SIGNALS_ON: ClusterVersion = ClusterVersion(16);
+/// A kind of step or action that `apply` rejects in every version.
+const UNKNOWN_KIND: i32 = -1;
+
+fn action(action: v1::EntityAction) -> Action {
+    Action {
+        is_passed_on: action.kind() == v1::EntityActionKind::ActionSignal && action.request_id.is_empty(),
+        kind: action.kind,
+        target: action.target,
+        method: action.method,
+        payload: action.payload.into(),
+        delay_ms: action.delay_ms,
+        timer: action.timer,
+        supervision: action.supervision.map(supervision),
+        request_id: action.request_id,
+        handler_id: action.handler_id,
+    }
+}
+
+/// Removes what controllers before [`SCHEDULES_VERSION`] would apply differently.
+fn restrict_to_version_15(update: &mut Update) {
+    update
+        .responses
+        .iter_mut()
+        .for_each(|response| response.is_chosen = false);
+    for action in &mut update.actions {
+        action.is_passed_on = false;
+        if action.kind > ActionKind::Signal as i32 {
+            action.kind = UNKNOWN_KIND;
+        }
+    }
+    let Some(invocation) = &mut update.invocation else {
+        return;
+    };
+    invocation.actions.clear();
+    if let Some(request) = invocation.start.as_mut().and_then(|start| start.request.as_mut()) {
+        request.is_chosen = false;
+    }
+    for step in &mut invocation.steps {
+        step.concurrency = 0;
+        if step.kind > StepKind::DeprecatedPatch as i32 {
+            step.kind = UNKNOWN_KIND;
+        }
+    }
+}
 
 pub(crate) fn update(update: v1::EntityUpdate, version: ClusterVersion) -> Update {
-    Update {
+    let mut converted = Update {
         entity: update.entity,
         epoch: update.epoch,
         version: update.version,
@@ -168,20 +216,7 @@ pub(crate) fn update(update: v1::EntityUpdate, version: ClusterVersion) -> Updat
             data: state.data.into(),
         }),
         keep_active: update.keep_active,
-        actions: each(update.actions, |action| Action {
-            is_passed_on: version >= PASSES_SIGNALS_ON
-                && action.kind() == v1::EntityActionKind::ActionSignal
-                && action.request_id.is_empty(),
-            kind: action.kind,
-            target: action.target,
-            method: action.method,
-            payload: action.payload.into(),
-            delay_ms: action.delay_ms,
-            timer: action.timer,
-            supervision: action.supervision.map(supervision),
-            request_id: action.request_id,
-            handler_id: action.handler_id,
-        }),
+        actions: each(update.actions, action),
         delete: update.delete,
         failure: update.failure.map(|failure| Failure {
             message: failure.message,
@@ -196,7 +231,11 @@ pub(crate) fn update(update: v1::EntityUpdate, version: ClusterVersion) -> Updat
             .map(|update| Box::new(invocation_update(update))),
         results: update.results,
         started: update.started,
+    };
+    if version < SCHEDULES_VERSION {
+        restrict_to_version_15(&mut converted);
     }
+    converted
 }
 
 fn supervision(policy: v1::Supervision) -> Supervision {
@@ -217,12 +256,13 @@ pub(crate) fn update_result(result: UpdateResult) -> v1::UpdateResult {
         duplicates: each(result.duplicates, |first| v1::RememberedResponse {
             request_id: first.request_id,
             response: first.response.into(),
-            step: None,
+            ..Default::default()
         }),
         wakes: each(result.wakes, wake),
         escalated: result.escalated,
         invocation: result.invocation,
         steps: each(result.steps, |ended| step(ended, u64::MAX)),
+        queued: result.queued,
     }
 }
 

@@ -163,6 +163,7 @@ impl Attachment {
         Ok(v1::MemberStatus {
             journals: true,
             signals: true,
+            children: self.application.core.map().version() >= entity_machine::SCHEDULES_VERSION,
             ticket_key: if grants.enforced || is_exposed {
                 observed.application.ticket_key.to_vec()
             } else {

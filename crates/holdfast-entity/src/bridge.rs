@@ -8,9 +8,9 @@ mod program;
 mod pulse;
 mod wire;
 
-use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode, outcome_of};
+use crate::client::{DEFAULT_TIMEOUT, Route, deadline, decode, encode, outcome_of};
 use crate::error::Outcome;
-use crate::{Error, ErrorKind, Member, MemberOptions, Router, TestKit, check_replay};
+use crate::{Error, ErrorKind, Member, MemberOptions, Router, TestKit, check_replay, v1};
 use holdfast_client::{Client, ServiceName};
 use parking_lot::Mutex;
 use program::{Origin, Program, ProgramHandlers};
@@ -125,6 +125,7 @@ impl Bridge {
             }
             Op::Host => self.host(id, line),
             Op::Call => self.call(id, line),
+            Op::Post => self.post(id, line),
             Op::Run | Op::Sleep | Op::Wait => self.step(op, id, line),
             Op::Result | Op::Progress | Op::CancelRequest => self.control_request(op, id, line),
             Op::Advance | Op::GetState | Op::SetState => self.control_kit(op, id, line),
@@ -190,7 +191,7 @@ impl Bridge {
     }
 
     fn call(&mut self, id: u64, line: &[u8]) -> Result<(), Error> {
-        let call: wire::Call = decode("the call", line)?;
+        let mut call: wire::Call = decode("the call", line)?;
         let Some((parent, sequence)) = call.parent else {
             let route = self.route.clone()?;
             let deadline = deadline(call.timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis));
@@ -198,7 +199,33 @@ impl Bridge {
             return Ok(());
         };
         self.spawn_step(id, parent, |origin| async move {
-            origin.steps.call(&origin.invocation, sequence, call.into()).await
+            let Origin {
+                steps, invocation, ..
+            } = &*origin;
+            match call.application.take() {
+                Some(application) => {
+                    steps
+                        .call_application(invocation, &application, call.into())
+                        .await
+                }
+                None => steps.call(invocation, sequence, call.into()).await,
+            }
+        })
+    }
+
+    fn post(&mut self, id: u64, line: &[u8]) -> Result<(), Error> {
+        let wire::Post { parent, action } = decode("the step", line)?;
+        let action = v1::EntityAction::from(action);
+        self.spawn_step(id, parent, |origin| async move {
+            let Origin {
+                steps, invocation, ..
+            } = &*origin;
+            match action.kind() {
+                v1::EntityActionKind::ActionSend => {
+                    encode("the request ID", &steps.start_child(invocation, action).await?)
+                }
+                _ => steps.post(invocation, action).await.map(|()| Vec::new()),
+            }
         })
     }
 
@@ -235,7 +262,15 @@ impl Bridge {
             Op::Wait => self.spawn_step(id, step.parent, |origin| {
                 let abandoned = waits.lock().entry(id).or_default().clone();
                 async move {
-                    let wait = origin.steps.wait(&origin.invocation, Some(&step.name), time);
+                    let wait = async {
+                        if step.child {
+                            return origin.steps.child_result(&step.name).await;
+                        }
+                        origin
+                            .steps
+                            .wait(&origin.invocation, Some(&step.name), time)
+                            .await
+                    };
                     let outcome = abandoned.run_until_cancelled(wait).await;
                     waits.lock().remove(&id);
                     outcome.unwrap_or_else(|| Err(crate::steps::ended()))
@@ -243,7 +278,7 @@ impl Bridge {
             }),
             _ => self.spawn_step(id, step.parent, |origin| async move {
                 let arguments = step.arguments.as_bytes();
-                let execute = |key| program.execute(id, key);
+                let execute = |key, timeout| program.execute(id, key, timeout);
                 let outcome = origin
                     .steps
                     .run(&origin.invocation, &step.name, arguments, step.options(), execute)
@@ -256,9 +291,17 @@ impl Bridge {
 
     fn note(&self, parent: u64, line: &[u8]) -> Result<(), Error> {
         let note: wire::Note = decode("the note", line)?;
-        let steps = &self.program.origin(parent)?.steps;
+        let Origin {
+            steps, invocation, ..
+        } = &*self.program.origin(parent)?;
         if let Some(patch) = &note.patch {
             steps.patched(patch, note.deprecated);
+        }
+        for message in note.messages {
+            steps.queue_message(message.into());
+        }
+        if let Some((key, time_ms)) = &note.now {
+            steps.now(&invocation.entity, key, *time_ms);
         }
         if note.allow_cancel {
             steps.allow_cancel();

@@ -68,7 +68,7 @@ impl Entities {
         }
     }
 
-    /// Returns a clone for one call that you may have to repeat. For the application's `request_retention`, an entity
+    /// Returns a clone for one call that you may have to repeat. For the application's `request_retention`, by default a day, an entity
     /// answers a repeated request with its first response and changes nothing. Another request with that ID is `Invalid`.
     #[must_use]
     pub fn with_request_id(&self, request_id: impl Into<String>) -> Entities {

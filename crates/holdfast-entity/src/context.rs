@@ -1,11 +1,19 @@
 //! What a handler can do besides changing its state.
 
+mod children;
+mod step;
+mod values;
+
+pub use children::Child;
+pub use step::Step;
+
 use crate::client::{decode, encode, new_call};
-use crate::entity::{assert_identifier, classify, millis};
+use crate::entity::{assert_identifier, millis};
 use crate::replay::RULES;
-use crate::steps::{RunOptions, Steps};
+use crate::router::check_payload;
+use crate::steps::Steps;
 use crate::v1::{self, EntityActionKind as Action, EntityCallKind};
-use crate::{Effects, Error, ErrorKind, Invocation, Supervision};
+use crate::{Effects, Error, Invocation, Schedule, Supervision, schedule};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +26,7 @@ use std::time::Duration;
 ///
 /// [`Context::call`], [`Context::read`], [`Context::run`], [`Context::sleep`] and [`Context::wait_for`] are *steps*. They
 /// happen immediately, and a repeated handler gets their recorded results. Everything else is committed atomically with the
-/// state, and only if the handler succeeds.
+/// state, and only if the handler succeeds, except that messages to other entities leave when the handler begins to sleep or wait.
 pub struct Context {
     invocation: Invocation,
     steps: Steps,
@@ -26,7 +34,10 @@ pub struct Context {
     /// The names of the steps that have had no argument.
     bare_steps: Mutex<BTreeSet<String>>,
     has_rules: OnceLock<bool>,
-    effects: Effects,
+    /// The numbers of its readings of the clock, and of its random values.
+    readings: AtomicU32,
+    draws: AtomicU32,
+    effects: Mutex<Effects>,
 }
 
 impl Context {
@@ -37,17 +48,40 @@ impl Context {
             calls: AtomicU32::new(0),
             bare_steps: Mutex::default(),
             has_rules: OnceLock::new(),
-            effects: Effects::default(),
+            readings: AtomicU32::new(0),
+            draws: AtomicU32::new(0),
+            effects: Mutex::default(),
         }
     }
 
     pub(crate) fn into_effects(self) -> Effects {
-        self.effects
+        let mut effects = self.effects.into_inner();
+        self.steps.return_outbox(&mut effects);
+        effects
     }
 
-    /// Precedes each step other than a read. Returns whether the journal has the patch [`RULES`].
+    /// Whether the handler has asked to [continue as new](Context::continue_as_new).
+    pub(crate) fn continues(&self) -> bool {
+        let actions = &self.effects.lock().actions;
+        actions
+            .iter()
+            .any(|action| action.kind() == Action::ActionContinue)
+    }
+
+    /// Precedes each step other than a read, and moves the messages to the outbox. Returns whether the journal has the patch [`RULES`].
     fn begin_step(&self) -> bool {
-        *self.has_rules.get_or_init(|| self.steps.patched(RULES, true))
+        let has_rules = *self.has_rules.get_or_init(|| self.steps.patched(RULES, true));
+        if has_rules {
+            let actions = &mut self.effects.lock().actions;
+            for action in std::mem::take(actions) {
+                let is_own = action.target.is_empty() || action.target == self.entity();
+                match action.kind() {
+                    Action::ActionSend if !is_own => actions.extend(self.steps.queue_message(action)),
+                    _ => actions.push(action),
+                }
+            }
+        }
+        has_rules
     }
 
     /// This entity's `TYPE/ID`.
@@ -95,6 +129,24 @@ impl Context {
             .await
     }
 
+    /// Like [`Context::call`], for an entity of another application: `NAME` in this one's namespace, or `NAMESPACE/NAME`. The call is
+    /// repeated with one request ID until it has an outcome.
+    pub async fn call_application<R: DeserializeOwned>(
+        &self,
+        application: &str,
+        entity: &str,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<R, Error> {
+        self.begin_step();
+        let call = new_call(EntityCallKind::CallDurable, entity, method, argument)?;
+        let response = self
+            .steps
+            .call_application(&self.invocation, application, call)
+            .await;
+        decode("the response", &response.map_err(Error::without_class)?)
+    }
+
     /// Makes a linearizable read-only call of another entity.
     pub async fn read<R: DeserializeOwned>(
         &self,
@@ -130,12 +182,7 @@ impl Context {
 
     /// Prepares a [`Context::run`] that gets an idempotency key, or has an argument, attempts or a timeout of its own.
     pub fn step<'a>(&'a self, name: &'a str) -> Step<'a> {
-        Step {
-            context: self,
-            name,
-            argument: Ok(Vec::new()),
-            options: RunOptions::default(),
-        }
+        Step::new(self, name)
     }
 
     /// Waits, also across restarts. For longer than a second, the handler leaves memory and is then repeated up to here.
@@ -203,7 +250,8 @@ impl Context {
         decode("the response", &response.map_err(Error::without_class)?)
     }
 
-    /// Sends a one-way message. It takes effect once, after this entity's earlier messages to `entity`.
+    /// Sends a one-way message. It takes effect once, after this entity's earlier messages to `entity`. It leaves with the
+    /// commit, or when the handler begins to sleep or wait. A replay must then give it the same argument.
     pub fn send(&mut self, entity: &str, method: &str, argument: impl Serialize) -> Result<(), Error> {
         self.send_after(Duration::ZERO, entity, method, argument)
     }
@@ -236,6 +284,25 @@ impl Context {
         self.push(Action::ActionCancelTimer, "").timer = name.to_owned();
     }
 
+    /// Runs `method` periodically, in place of this entity's schedule with that name. A run is a message. One that uses up its
+    /// attempts ends as failed, and the schedule goes on. Runs never overlap, and those that were missed become one.
+    pub fn set_schedule(
+        &mut self,
+        name: &str,
+        schedule: Schedule,
+        method: &str,
+        argument: impl Serialize,
+    ) -> Result<(), Error> {
+        let action = schedule.set(name, method, &encode("the argument", &argument)?)?;
+        self.effects.get_mut().actions.push(action);
+        Ok(())
+    }
+
+    /// Cancels the schedule `name`, if it is set.
+    pub fn cancel_schedule(&mut self, name: &str) {
+        self.effects.get_mut().actions.extend(schedule::cancel(name));
+    }
+
     /// Makes `child` a child of this entity, or changes its policy. Its failures are reported to
     /// [`EntityType::on_child_failed`](crate::EntityType::on_child_failed).
     pub fn spawn(&mut self, child: &str, policy: Supervision) {
@@ -265,12 +332,12 @@ impl Context {
 
     /// Sets whether this entity stays in memory, and is activated by each new owner without a call.
     pub fn keep_active(&mut self, keep: bool) {
-        self.effects.keep_active = Some(keep);
+        self.effects.get_mut().keep_active = Some(keep);
     }
 
     /// Deletes this entity's state and timers. A later call finds the default state.
     pub fn delete(&mut self) {
-        self.effects.delete = true;
+        self.effects.get_mut().delete = true;
     }
 
     fn message(
@@ -281,6 +348,7 @@ impl Context {
         argument: impl Serialize,
     ) -> Result<&mut v1::EntityAction, Error> {
         let payload = encode("the argument", &argument)?;
+        check_payload("the argument", payload.len())?;
         let action = self.push(Action::ActionSend, target);
         action.method = method.to_owned();
         action.payload = payload;
@@ -289,89 +357,12 @@ impl Context {
     }
 
     fn push(&mut self, kind: Action, target: &str) -> &mut v1::EntityAction {
-        self.effects.actions.push(v1::EntityAction {
+        let actions = &mut self.effects.get_mut().actions;
+        actions.push(v1::EntityAction {
             kind: kind.into(),
             target: target.to_owned(),
             ..Default::default()
         });
-        self.effects.actions.last_mut().expect("an action was just added")
-    }
-}
-
-/// An effect outside Holdfast, from [`Context::step`].
-#[must_use]
-pub struct Step<'a> {
-    context: &'a Context,
-    name: &'a str,
-    argument: Result<Vec<u8>, Error>,
-    options: RunOptions,
-}
-
-impl Step<'_> {
-    /// Says what the effect is for, such as the payee. A recorded result is then returned only for the same
-    /// argument, and the key depends on it. Each but one of the steps with a name needs it.
-    pub fn argument(mut self, argument: impl Serialize) -> Self {
-        self.argument = encode("the step's argument", &argument);
-        self
-    }
-
-    /// Sets the number of tries. Default: `max_attempts` in a durable handler, and otherwise 1.
-    pub fn attempts(mut self, attempts: u32) -> Self {
-        self.options.attempts = Some(attempts);
-        self
-    }
-
-    /// Sets the time that one try may take. Default: that of a handler.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = Some(timeout);
-        self
-    }
-
-    /// Like [`Context::run`]. `action` gets an idempotency key for the other system, which is the same in every try, also after a
-    /// restore, and differs for any other work.
-    ///
-    /// # Errors
-    ///
-    /// Also `Invalid` if neither it nor an earlier step with its name has an [argument](Step::argument). Only their order would
-    /// tell them apart, and in another order each would get the other's result and key.
-    pub async fn run<R, F>(self, action: impl FnMut(String) -> F) -> Result<R, Error>
-    where
-        R: Serialize + DeserializeOwned,
-        F: Future<Output = crate::Result<R>>,
-    {
-        self.context.begin_step();
-        self.check_is_distinct()?;
-        self.perform(action).await
-    }
-
-    fn check_is_distinct(&self) -> Result<(), Error> {
-        let name = self.name;
-        if self.argument.as_ref().is_ok_and(Vec::is_empty)
-            && !self.context.bare_steps.lock().insert(name.to_owned())
-        {
-            let text = format!(
-                "the step {name:?} occurs again without an argument; give it one that tells them apart"
-            );
-            return Err(Error::new(ErrorKind::Invalid, text));
-        }
-        Ok(())
-    }
-
-    async fn perform<R, F>(self, mut action: impl FnMut(String) -> F) -> Result<R, Error>
-    where
-        R: Serialize + DeserializeOwned,
-        F: Future<Output = crate::Result<R>>,
-    {
-        let perform = |key| {
-            let result = action(key);
-            async { encode("the result", &result.await.map_err(classify)?) }
-        };
-        let Context {
-            steps, invocation, ..
-        } = self.context;
-        let result = steps
-            .run(invocation, self.name, &self.argument?, self.options, perform)
-            .await;
-        decode("the result", &result.map_err(Error::without_class)?)
+        actions.last_mut().expect("an action was just added")
     }
 }

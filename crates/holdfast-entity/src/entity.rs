@@ -229,8 +229,7 @@ impl<S: State> EntityType<S> {
         self
     }
 
-    /// Sets whether an entity's other calls, messages and timers wait while one of its requests is parked. Default: only if that is
-    /// for a durable handler that has waited for a signal or has a patch.
+    /// Sets whether an entity's other calls, messages and timers wait while one of its requests is parked. Default: true.
     pub fn block_when_parked(mut self, blocks: bool) -> Self {
         self.blocks_when_parked = Some(blocks);
         self
@@ -331,7 +330,10 @@ impl<S: State> EntityType<S> {
             Some(_) | None => Some(encode("the state", &state).map_err(failed)?),
         };
         let mut ctx = Context::new(invocation);
-        let response = method(&mut state, &mut ctx, payload).await?;
+        let response = match method(&mut state, &mut ctx, payload).await {
+            Err(HandlerError::Rejected(_)) if ctx.continues() => Vec::new(),
+            result => result?,
+        };
         let mut after = encode("the state", &state).map_err(failed)?;
         let effects = ctx.into_effects();
         if let (Some(stored), Some(known)) = (&before, &known)

@@ -118,6 +118,7 @@ impl Invocation {
                 self.entity, call.method, self.request_id
             );
             call.request_id = blake3::hash(origin.as_bytes()).to_hex()[..32].to_owned();
+            call.generated_id = true;
             // The handler's router completes it.
             call.step = Some(v1::StepRef::default());
         }

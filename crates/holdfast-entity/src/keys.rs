@@ -4,6 +4,7 @@
 //! gives a repeated request the same ones, and another request different ones.
 
 use crate::request::payload_digest;
+use crate::v1::EntityActionKind as Action;
 use crate::{ACTIVATE, Invocation, v1};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -80,10 +81,32 @@ impl Keys {
         )))
     }
 
+    /// Returns the request ID of the next message or call that is described by `step`.
+    pub(crate) fn for_post(&self, step: &v1::JournalStep) -> String {
+        let v1::JournalStep {
+            kind,
+            target,
+            method,
+            digest,
+            ..
+        } = step;
+        self.derive(&self.numbered(format!("post\n{kind}\n{target}\n{method}\n{digest}")))
+    }
+
+    /// Like [`Keys::for_post`], for a queued message. It is empty for an activation, as in [`Keys::name_messages`].
+    pub(crate) fn for_message(&self, step: &v1::JournalStep) -> String {
+        if self.method == ACTIVATE {
+            String::new()
+        } else {
+            self.for_post(step)
+        }
+    }
+
     /// Gives the handler's messages and timers their request IDs. An activation's ID can recur, so the controllers name those.
     pub(crate) fn name_messages(&self, actions: &mut [v1::EntityAction]) {
         for (index, action) in actions.iter_mut().enumerate() {
-            if action.kind() == v1::EntityActionKind::ActionSend && self.method != ACTIVATE {
+            let runs_handler = matches!(action.kind(), Action::ActionSend | Action::ActionContinue);
+            if runs_handler && action.handler_id.is_empty() && self.method != ACTIVATE {
                 let payload = blake3::hash(&action.payload);
                 action.handler_id = self.derive(&format!(
                     "send\n{index}\n{}\n{}\n{payload}",

@@ -11,11 +11,13 @@ mod error;
 mod handlers;
 mod keys;
 mod member;
+mod permits;
 mod rehearsal;
 mod replay;
 mod replay_check;
 mod request;
 mod router;
+mod schedule;
 mod steps;
 mod testing;
 mod ticket;
@@ -25,7 +27,7 @@ mod unknown_fields;
 
 pub use app::App;
 pub use client::Entities;
-pub use context::{Context, Step};
+pub use context::{Child, Context, Step};
 pub use entity::{EntityType, Handler, Notification, Result, State, Supervision, reject};
 pub use error::{Error, ErrorKind};
 pub use handlers::{
@@ -39,6 +41,7 @@ pub use member::{Incoming, Member, MemberOptions, MemberStats};
 pub use replay_check::check_replay;
 pub use request::{message_outcome, message_update};
 pub use router::{RouteSource, Router, RouterOptions, check_call};
+pub use schedule::Schedule;
 pub use testing::TestKit;
 pub use ticket::Ticket;
 /// The attribute for implementations of [`Handlers`] and [`RouteSource`].

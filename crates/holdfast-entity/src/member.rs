@@ -29,7 +29,9 @@ pub use options::{Incoming, MemberOptions};
 pub(crate) use options::{client_from_env, service_from_env};
 
 use crate::limits::{self, ENTITY_METHODS, ENTITY_TYPES};
+use crate::permits::Permits;
 use crate::{Error, ErrorKind, Handlers, Router, RouterOptions, SINGLETON_ID, TypeInfo, v1};
+use holdfast_client::ServiceName;
 use membership::Membership;
 use metrics::Metrics;
 use parking_lot::Mutex;
@@ -96,6 +98,9 @@ struct Runtime {
     missing: Mutex<BTreeMap<String, Instant>>,
     isolation: actor::Isolation,
     effects: effects::RunningEffects,
+    permits: Permits,
+    /// The routers for the other applications that handlers have called, by the name that they have used.
+    applications: Mutex<BTreeMap<String, Router>>,
     metrics: Metrics,
     wakes: Wakes,
     /// Cancelled when the member begins to drain.
@@ -181,6 +186,8 @@ impl Member {
             missing: Mutex::default(),
             isolation: actor::Isolation::default(),
             effects: effects::RunningEffects::default(),
+            permits: Permits::default(),
+            applications: Mutex::default(),
             metrics: Metrics::new(types.keys()),
             shared: self.0.clone(),
             handlers,
@@ -266,6 +273,20 @@ fn index_types(types: Vec<TypeInfo>) -> Result<BTreeMap<String, TypeInfo>, Strin
 }
 
 impl Runtime {
+    /// Returns the router for another application, named `NAME` in this member's namespace, or `NAMESPACE/NAME`.
+    fn router_for(&self, application: &str) -> Router {
+        let store = &self.shared.store;
+        let (namespace, name) = application
+            .split_once('/')
+            .unwrap_or((&store.service.namespace, application));
+        let create = || Router::for_service(&store.client, &ServiceName::new(namespace, name));
+        self.applications
+            .lock()
+            .entry(application.to_owned())
+            .or_insert_with(create)
+            .clone()
+    }
+
     /// Returns the type of an entity, or why this code cannot run the entity.
     fn type_of(&self, entity: &str) -> Result<&TypeInfo, crate::HandlerError> {
         let (kind, id) = entity.split_once('/').unwrap_or_default();

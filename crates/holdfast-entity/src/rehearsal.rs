@@ -11,6 +11,7 @@ use crate::v1::{self, JournalStepKind as Kind};
 use crate::{Error, HandlerError, Handlers, Invocation};
 use futures::FutureExt;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -35,6 +36,8 @@ struct State {
     unrecorded: Option<v1::JournalStep>,
     /// Whether it waits for a recorded step that has not ended.
     is_waiting: bool,
+    /// The children that it has started, by request ID.
+    children: BTreeMap<String, v1::JournalStep>,
 }
 
 /// Returns why a member would park the invocation.
@@ -52,6 +55,7 @@ pub(crate) async fn rehearse(
             replay: Replay::new(recorded),
             unrecorded: None,
             is_waiting: false,
+            children: BTreeMap::new(),
         }),
         changed: Notify::new(),
         closed: CancellationToken::new(),
@@ -132,19 +136,61 @@ impl Rehearsal {
             .unwrap_or_else(|| Err(ended()))
     }
 
+    pub(crate) async fn start_child(&self, asked: v1::JournalStep) -> Result<String, Error> {
+        let step = self
+            .closed
+            .run_until_cancelled(self.require(&asked))
+            .await
+            .ok_or_else(ended)?;
+        let request_id = step.request_id.clone();
+        self.state.lock().children.insert(request_id.clone(), step);
+        Ok(request_id)
+    }
+
+    pub(crate) async fn child_result(&self, request_id: &str) -> Option<Outcome> {
+        let step = self.state.lock().children.get(request_id).cloned()?;
+        let step = self.closed.run_until_cancelled(self.in_turn(step)).await;
+        Some(
+            step.and_then(|step| step.result)
+                .map_or_else(|| Err(ended()), from_response),
+        )
+    }
+
+    /// Takes a recorded step that the handler does not wait for.
+    pub(crate) fn claim(&self, asked: &v1::JournalStep) -> Option<v1::JournalStep> {
+        self.change(|state| state.replay.claim(asked, true))
+    }
+
+    pub(crate) fn claim_message(&self, asked: &v1::JournalStep) {
+        self.change(|state| state.replay.claim_message(asked));
+    }
+
+    pub(crate) fn times(&self) -> BTreeMap<String, u64> {
+        self.state.lock().replay.times()
+    }
+
     /// Returns the recorded step in its turn, if there is one and it has ended.
     async fn recorded(&self, asked: &v1::JournalStep) -> v1::JournalStep {
-        let claimed = self.change(|state| {
-            let claimed = state.replay.claim(asked, self.is_durable);
-            match &claimed {
-                Some(step) => state.is_waiting |= !Replay::has_ended(step),
-                None => drop(state.unrecorded.get_or_insert_with(|| asked.clone())),
-            }
-            claimed
+        self.in_turn(self.require(asked).await).await
+    }
+
+    /// Returns the recorded step, if there is one.
+    async fn require(&self, asked: &v1::JournalStep) -> v1::JournalStep {
+        if let Some(step) = self.change(|state| state.replay.claim(asked, self.is_durable)) {
+            return step;
+        }
+        self.change(|state| {
+            state.unrecorded.get_or_insert_with(|| asked.clone());
         });
-        let Some(step) = claimed.filter(Replay::has_ended) else {
+        pending().await
+    }
+
+    /// Returns a step in its turn, if it has ended.
+    async fn in_turn(&self, step: v1::JournalStep) -> v1::JournalStep {
+        if !Replay::has_ended(&step) {
+            self.change(|state| state.is_waiting = true);
             return pending().await;
-        };
+        }
         loop {
             let changed = self.changed.notified();
             if self.state.lock().replay.is_turn_of(step.number)

@@ -35,6 +35,8 @@ pub(crate) struct Replay {
     effective: BTreeSet<u32>,
     /// The calls whose outcome is unknown.
     open_calls: BTreeSet<u32>,
+    /// The sleeps, waits and children, for which a handler waits of its own accord.
+    waits: BTreeSet<u32>,
     /// The patches that the run has asked for, and whether it takes their new branches.
     patches: BTreeMap<String, bool>,
 }
@@ -48,6 +50,8 @@ fn describe(step: &v1::JournalStep) -> String {
         Kind::JournalBackoff => format!("a retry of {:?}", step.method),
         Kind::JournalWait => format!("a wait for {:?}", step.method),
         Kind::JournalPatch | Kind::JournalDeprecatedPatch => format!("the patch {:?}", step.method),
+        Kind::JournalSend => format!("the message or signal {:?} to {}", step.method, step.target),
+        Kind::JournalChild => format!("the start of the child {} {}", step.target, step.method),
     }
 }
 
@@ -122,15 +126,46 @@ impl Replay {
             Kind::JournalCall | Kind::JournalRead => !is_durable && step.request_id == asked.request_id,
             Kind::JournalSleep => true,
             Kind::JournalRun => !compares_arguments,
-            Kind::JournalBackoff | Kind::JournalWait | Kind::JournalPatch | Kind::JournalDeprecatedPatch => {
-                false
-            }
+            Kind::JournalBackoff
+            | Kind::JournalWait
+            | Kind::JournalPatch
+            | Kind::JournalDeprecatedPatch
+            | Kind::JournalSend
+            | Kind::JournalChild => false,
         };
         let position = candidates.iter().position(|step| step.digest == asked.digest);
         let step = candidates.remove(position.or_else(|| candidates.iter().position(is_similar))?)?;
         self.required.remove(&step.number);
         self.held.extend(self.turns.get(&step.number));
         Some(step)
+    }
+
+    /// Returns whether a message that the handler queues has already left. If only its argument differs, the error that follows says so.
+    pub(crate) fn claim_message(&mut self, asked: &v1::JournalStep) -> bool {
+        if self.claim(asked, true).is_some() {
+            return true;
+        }
+        let namesake = self.unclaimed.get(&key(asked)).and_then(VecDeque::front);
+        if let Some(description) = namesake.and_then(|step| self.required.get_mut(&step.number)) {
+            *description = format!(
+                "{}, which has left with another argument than this run has given it",
+                describe(asked)
+            );
+        }
+        false
+    }
+
+    /// The recorded readings of the clock that the run has not asked for, by their keys.
+    pub(crate) fn times(&self) -> BTreeMap<String, u64> {
+        let steps = self.unclaimed.values().flatten();
+        steps
+            .filter_map(|step| Some((step.request_id.clone(), crate::steps::time_of(step)?)))
+            .collect()
+    }
+
+    /// Whether a step is a sleep, a wait or a child.
+    pub(crate) fn is_wait(&self, number: u32) -> bool {
+        self.waits.contains(&number)
     }
 
     /// Whether the run has taken the patch [`RULES`].
@@ -231,6 +266,12 @@ impl Replay {
         ) {
             return;
         }
+        if matches!(
+            step.kind(),
+            Kind::JournalSleep | Kind::JournalWait | Kind::JournalChild
+        ) {
+            self.waits.insert(step.number);
+        }
         self.effective.insert(step.number);
         match &step.result {
             Some(result) => self.note_result(step, result.error.clone().map(Error::from).as_ref()),
@@ -244,7 +285,8 @@ impl Replay {
         // A `run` is invalid if it has succeeded with a result that cannot be stored.
         let is_unstorable =
             |error: &Error| error.kind == ErrorKind::Invalid && step.kind() == Kind::JournalRun;
-        if error.is_some_and(|error| error.kind != ErrorKind::Rejected && !is_unstorable(error)) {
+        let is_post = matches!(step.kind(), Kind::JournalSend | Kind::JournalChild);
+        if !is_post && error.is_some_and(|error| error.kind != ErrorKind::Rejected && !is_unstorable(error)) {
             self.effective.remove(&step.number);
         }
     }

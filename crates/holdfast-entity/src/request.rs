@@ -41,7 +41,13 @@ pub(crate) fn identify(call: &v1::EntityCall) -> v1::RememberedResponse {
         request_id: call.request_id.clone(),
         response: Vec::new(),
         step: call.step.clone(),
+        chosen: is_chosen(call),
     }
+}
+
+/// Whether the call's request ID is its caller's own, which may be repeated much later.
+pub(crate) fn is_chosen(call: &v1::EntityCall) -> bool {
+    !call.generated_id && call.step.is_none()
 }
 
 pub(crate) fn remember(

@@ -5,9 +5,12 @@
 //! for the request ID ends the call; any other error could hide that the call has taken effect.
 
 mod routes;
+mod validation;
+
+pub use validation::check_call;
+pub(crate) use validation::{check_data_size, check_payload, check_size, is_one_way, is_write};
 
 use crate::error::{Outcome, from_response};
-use crate::limits::{self, ENTITY_DEPTH, ENTITY_PAYLOAD_BYTES, ENTITY_REQUEST_ID_BYTES};
 use crate::member::Journal;
 use crate::v1::{self, EntityCallKind};
 use crate::{Error, ErrorKind};
@@ -234,6 +237,7 @@ impl Router {
     ) -> Outcome {
         if call.request_id.is_empty() && is_write(&call) {
             call.request_id = self.new_request_id();
+            call.generated_id = true;
             attempts.is_new = true;
         }
         if let Ok(outcome) = timeout_at(deadline, self.retry(&call, deadline, attempts)).await {
@@ -390,97 +394,5 @@ impl Router {
                 return Err(Error::new(ErrorKind::NotOwner, "the owner has changed"));
             }
         }
-    }
-}
-
-/// Whether the call is answered once it is stored.
-pub(crate) fn is_one_way(call: &v1::EntityCall) -> bool {
-    matches!(call.kind(), EntityCallKind::CallSend | EntityCallKind::CallSignal)
-}
-
-pub(crate) fn is_write(call: &v1::EntityCall) -> bool {
-    call.kind() == EntityCallKind::CallDurable || is_one_way(call)
-}
-
-pub(crate) fn check_size(what: &str, size: usize, limit: usize) -> Result<(), String> {
-    if size > limit {
-        return Err(format!("{what} has {size} bytes, but the limit is {limit}"));
-    }
-    Ok(())
-}
-
-/// Validates a call.
-///
-/// # Errors
-///
-/// `Invalid` for a wrong name or size; `Cycle` if the entity is in the chain of a call that waits for it.
-pub fn check_call(call: &v1::EntityCall) -> Result<(), Error> {
-    let check = || {
-        let kind =
-            EntityCallKind::try_from(call.kind).map_err(|_| format!("unknown kind of call {}", call.kind))?;
-        limits::split(&call.entity)?;
-        if kind != EntityCallKind::CallWake {
-            limits::check_identifier("a method", &call.method)?;
-        }
-        check_size("the payload", call.payload.len(), ENTITY_PAYLOAD_BYTES)?;
-        check_size(
-            "the request ID",
-            call.request_id.len().max(call.signaled_request_id.len()),
-            ENTITY_REQUEST_ID_BYTES,
-        )?;
-        if call.chain.len() > ENTITY_DEPTH {
-            return Err(format!(
-                "a chain of calls can have at most {ENTITY_DEPTH} entities"
-            ));
-        }
-        call.chain
-            .iter()
-            .try_for_each(|name| limits::split(name).map(drop))?;
-        Ok(kind)
-    };
-    let kind = check().map_err(|message| Error::new(ErrorKind::Invalid, message))?;
-    if !is_one_way(call) && kind != EntityCallKind::CallWake && call.chain.contains(&call.entity) {
-        let message = format!("cycle of calls: {} -> {}", call.chain.join(" -> "), call.entity);
-        return Err(Error::new(ErrorKind::Cycle, message));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn check(change: impl FnOnce(&mut v1::EntityCall)) -> Result<(), ErrorKind> {
-        let mut call = v1::EntityCall {
-            entity: "cart/1".into(),
-            method: "add".into(),
-            ..Default::default()
-        };
-        change(&mut call);
-        check_call(&call).map_err(|error| error.kind)
-    }
-
-    #[test]
-    fn malformed_calls_are_invalid() {
-        assert_eq!(check(|call| call.payload = vec![0; ENTITY_PAYLOAD_BYTES]), Ok(()));
-        let changes: [fn(&mut v1::EntityCall); 6] = [
-            |call| call.entity = "cart".into(),
-            |call| call.method = crate::EXPIRE.into(),
-            |call| call.kind = 99,
-            |call| call.payload = vec![0; ENTITY_PAYLOAD_BYTES + 1],
-            |call| call.request_id = "x".repeat(ENTITY_REQUEST_ID_BYTES + 1),
-            |call| call.chain = vec!["a/b".into(); ENTITY_DEPTH + 1],
-        ];
-        assert_eq!(changes.map(check), [Err(ErrorKind::Invalid); 6]);
-    }
-
-    #[test]
-    fn only_a_call_that_waits_can_complete_a_cycle() {
-        let in_chain = |kind: EntityCallKind| {
-            check(|call| (call.chain, call.kind) = (vec!["cart/1".into(), "cart/2".into()], kind.into()))
-        };
-        assert_eq!(in_chain(EntityCallKind::CallDurable), Err(ErrorKind::Cycle));
-        assert_eq!(in_chain(EntityCallKind::CallRead), Err(ErrorKind::Cycle));
-        assert_eq!(in_chain(EntityCallKind::CallSend), Ok(()));
     }
 }

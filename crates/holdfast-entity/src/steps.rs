@@ -1,12 +1,21 @@
 //! Where a handler's steps go: to its journal in a cluster, to a test kit, or to a rehearsal that performs nothing.
 
+mod applications;
+mod clock;
+mod posts;
+
+pub(crate) use clock::{time_of, wall_ms};
+pub(crate) use posts::{Post, check_message};
+
 use crate::entity::millis;
 use crate::error::Outcome;
-use crate::limits::{ENTITY_PAYLOAD_BYTES, ENTITY_PROGRESS_BYTES, ENTITY_REQUEST_ID_BYTES, check_identifier};
+use crate::limits::{
+    ENTITY_PROGRESS_BYTES, ENTITY_REQUEST_ID_BYTES, ENTITY_STEP_CONCURRENCY, check_identifier,
+};
 use crate::member::Journal;
 use crate::rehearsal::Rehearsal;
 use crate::request::payload_digest;
-use crate::router::check_size;
+use crate::router::{check_payload, check_size};
 use crate::v1::{self, EntityCallKind, JournalStepKind as Kind};
 use crate::{Error, ErrorKind, Invocation, Router, check_call, testing};
 use std::sync::Arc;
@@ -23,6 +32,10 @@ tokio::task_local! {
 pub(crate) struct RunOptions {
     pub attempts: Option<u32>,
     pub timeout: Option<Duration>,
+    /// The number of steps with its name that may run at once.
+    pub concurrency: Option<u32>,
+    /// Whether the effect applies the timeout. A program does, because only that knows when a thread has begun and ended.
+    pub times_itself: bool,
 }
 
 #[derive(Clone)]
@@ -75,10 +88,19 @@ pub(crate) fn step_of(call: &v1::EntityCall) -> v1::JournalStep {
 }
 
 /// Makes one try of an effect.
-pub(crate) async fn execute(effect: impl Future<Output = Outcome>, limit: Duration) -> Outcome {
+pub(crate) async fn execute(
+    effect: impl Future<Output = Outcome>,
+    limit: Duration,
+    options: RunOptions,
+) -> Outcome {
     let timed_out = |_| Error::new(ErrorKind::Failed, format!("the step timed out after {limit:?}"));
+    let limit = if options.times_itself {
+        Duration::MAX
+    } else {
+        limit
+    };
     let result = timeout(limit, effect).await.map_err(timed_out)??;
-    check_size("the step's result", result.len(), ENTITY_PAYLOAD_BYTES).map_err(invalid)?;
+    check_payload("the step's result", result.len())?;
     Ok(result)
 }
 
@@ -113,20 +135,28 @@ impl Steps {
         }
     }
 
-    /// Performs an effect. `action` gets its idempotency key.
+    /// Performs an effect. `action` gets its idempotency key and its timeout.
     pub(crate) async fn run<F: Future<Output = Outcome>>(
         &self,
         invocation: &Invocation,
         name: &str,
         arguments: &[u8],
         options: RunOptions,
-        action: impl FnMut(String) -> F,
+        action: impl FnMut(String, Duration) -> F,
     ) -> Outcome {
         check_writable(invocation)?;
         check_size("a step's name", name.len(), ENTITY_REQUEST_ID_BYTES).map_err(invalid)?;
         if options.attempts == Some(0) || options.timeout == Some(Duration::ZERO) {
             return Err(invalid(format!(
                 "the attempts and the timeout of the step {name:?} must be positive"
+            )));
+        }
+        if options
+            .concurrency
+            .is_some_and(|limit| !(1..=ENTITY_STEP_CONCURRENCY).contains(&limit))
+        {
+            return Err(invalid(format!(
+                "the concurrency of the step {name:?} must be 1 to {ENTITY_STEP_CONCURRENCY}"
             )));
         }
         let asked = v1::JournalStep {

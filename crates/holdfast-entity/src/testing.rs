@@ -1,24 +1,27 @@
 //! Runs an application's handlers without a cluster.
 
 mod clock;
+mod posts;
 mod records;
+mod requests;
 mod run;
 
 pub(crate) use run::Run;
 
 use crate::client::{Route, decode, encode};
 use crate::entity::millis;
-use crate::error::{Outcome, to_response};
-use crate::steps::{CURRENT, Steps};
-use crate::v1::{self, EntityCallKind};
+use crate::error::Outcome;
+use crate::permits::Permits;
+use crate::steps::{CURRENT, Steps, wall_ms};
+use crate::v1::{self, EntityActionKind as Action};
 use crate::{
     ACTIVATE, EXPIRE, Entities, Error, ErrorKind, FAILED, HandlerError, Handlers, Invocation, SINGLETON_ID,
-    TERMINATED, TypeInfo, check_call, limits,
+    TERMINATED, TypeInfo, limits, schedule,
 };
 use clock::Task;
 use futures::FutureExt;
 use parking_lot::Mutex;
-use records::{Event, Message, Records, Request};
+use records::{Event, Message, Records};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
@@ -54,6 +57,8 @@ impl TestKit {
             handlers: Box::new(app),
             records: Mutex::default(),
             changed: Notify::new(),
+            permits: Permits::default(),
+            started_ms: wall_ms(),
         });
         let entities = Entities::over(Route::Test(store.clone()));
         TestKit { store, entities }.with_replay(true)
@@ -130,6 +135,16 @@ pub(crate) struct Store {
     records: Mutex<Records>,
     /// Notified when a handler begins or ends, or one of its steps does.
     changed: Notify,
+    permits: Permits,
+    /// The time at which its clock was 0, in milliseconds since the Unix epoch.
+    started_ms: u64,
+}
+
+/// How a handler has succeeded.
+enum Ended {
+    Responded(Vec<u8>),
+    /// With its next argument.
+    Continued(Vec<u8>),
 }
 
 /// Keeps the sleeps from moving the clock until it is dropped.
@@ -189,7 +204,7 @@ impl Store {
                 let wake_at = quiet_at.filter(|quiet_at| *quiet_at > Instant::now());
                 if quiet_at.is_some()
                     && wake_at.is_none()
-                    && let Some(result) = act(&mut records)
+                    && let Some(result) = act(records.send_outboxes())
                 {
                     drop(records);
                     self.changed.notify_waiters();
@@ -233,6 +248,7 @@ impl Store {
                 is_message,
                 is_read_only: invocation.is_read_only,
                 progress: Vec::new(),
+                outbox: Vec::new(),
                 is_cancelling: false,
                 was_cancelled: false,
                 working: 0,
@@ -245,139 +261,24 @@ impl Store {
         })
     }
 
-    pub fn result(&self, entity: &str, request_id: &str) -> Result<v1::EntityResult, Error> {
-        let records = self.records.lock();
-        if let Some((_, task)) = records
-            .clock
-            .task_of(entity)
-            .filter(|(_, task)| task.request_id == request_id)
-        {
-            return Ok(v1::EntityResult {
-                state: v1::RequestState::RequestRunning.into(),
-                error: Some(Error::new(ErrorKind::Unavailable, "the request is still running").into()),
-                progress: task.progress.clone(),
-                ..Default::default()
-            });
-        }
-        let request = records.requests.get(&(entity.to_owned(), request_id.to_owned()));
-        let unknown = || {
-            Error::new(
-                ErrorKind::Invalid,
-                format!("{entity} has not stored request {request_id:?}"),
-            )
-        };
-        let (state, outcome) = match request.ok_or_else(unknown)?.result.clone() {
-            Some(outcome) => (v1::RequestState::RequestDone, outcome),
-            None => (
-                v1::RequestState::RequestPending,
-                Err(Error::new(
-                    ErrorKind::Unavailable,
-                    "the request waits in the mailbox",
-                )),
-            ),
-        };
-        let v1::OwnerResponse { payload, error, .. } = to_response(outcome);
-        Ok(v1::EntityResult {
-            state: state.into(),
-            payload,
-            error,
-            progress: Vec::new(),
-        })
-    }
-
-    pub async fn cancel(&self, entity: &str, request_id: &str) -> Result<(), Error> {
-        let running = self.change(|Records { clock, .. }| {
-            let (id, _) = clock
-                .task_of(entity)
-                .filter(|(_, task)| task.request_id == request_id)?;
-            clock.cancel(id);
-            Some(())
-        });
-        if running.is_some() {
-            self.settle().await;
-            return Ok(());
-        }
-        let not_pending = || {
-            Error::new(
-                ErrorKind::Invalid,
-                format!("{entity} has no request {request_id:?} that is pending or running"),
-            )
-        };
-        self.records
-            .lock()
-            .cancel(entity, request_id)
-            .then_some(())
-            .ok_or_else(not_pending)
-    }
-
-    pub async fn call(self: &Arc<Self>, call: v1::EntityCall, deadline: Instant) -> Result<Vec<u8>, Error> {
-        check_call(&call)?;
-        let turn = self.records.lock().entry(&call.entity).turn.clone();
-        let timed_out = |_| Error::new(ErrorKind::Unavailable, format!("{} is busy", call.entity));
-        let _turn = match call.kind() {
-            EntityCallKind::CallDurable => Some(timeout_at(deadline, turn.lock()).await.map_err(timed_out)?),
-            _ => None,
-        };
-        let is_read_only = matches!(call.kind(), EntityCallKind::CallRead | EntityCallKind::CallStale);
-        let is_remembered = !is_read_only && !call.request_id.is_empty() && call.step.is_none();
-        let is_send = call.kind() == EntityCallKind::CallSend;
-        let key = (call.entity.clone(), call.request_id.clone());
-        let digest = crate::request::digest(&call);
-        if is_remembered && let Some(first) = self.records.lock().requests.get(&key) {
-            return crate::error::from_response(crate::request::repeat(&first.response, digest));
-        }
-        let outcome = if call.kind() == EntityCallKind::CallSignal {
-            self.change(|records| records.signal(call))?;
-            self.settle().await;
-            Ok(Vec::new())
-        } else if is_send {
-            let message = Message {
-                entity: call.entity,
-                method: call.method,
-                payload: call.payload,
-                request_id: call.request_id,
-                ..Message::default()
-            };
-            self.records.lock().send(message, call.delay_ms);
-            Ok(Vec::new())
-        } else {
-            let mut invocation = Invocation {
-                entity: call.entity,
-                state: None,
-                method: call.method,
-                payload: call.payload,
-                sender: call.chain.last().cloned().unwrap_or_default(),
-                timer: String::new(),
-                request_id: call.request_id,
-                chain: call.chain,
-                traceparent: call.traceparent,
-                tracestate: call.tracestate,
-                deadline,
-                is_read_only,
-                router: None,
-            };
-            let running = self.start(&mut invocation, false);
-            self.run(invocation, running.1).await
-        };
-        let is_stopped = matches!(&outcome, Err(error) if error.kind == ErrorKind::Stopped);
-        if is_remembered && !is_stopped {
-            let response = v1::OwnerResponse {
-                request_digest: digest,
-                ..to_response(outcome.clone())
-            };
-            let request = Request {
-                response: prost::Message::encode_to_vec(&response),
-                result: (!is_send).then(|| outcome.clone()),
-            };
-            self.records.lock().requests.insert(key, request);
-        }
-        outcome
-    }
-
     /// Starts the handler of a message. It may outlast `advance`, by waiting for a signal.
     fn deliver(self: &Arc<Self>, message: Message, turn: OwnedMutexGuard<()>) {
         if message.method == EXPIRE {
             return self.records.lock().delete(&message.entity);
+        }
+        if message.method == schedule::TICK {
+            let mut records = self.records.lock();
+            match schedule::tick(
+                &message.payload,
+                self.started_ms.saturating_add(records.clock.now_ms),
+            ) {
+                Ok(effects) => effects
+                    .actions
+                    .into_iter()
+                    .for_each(|action| records.apply(&message.entity, action)),
+                Err(error) => drop(records.failure.get_or_insert(error.into())),
+            }
+            return;
         }
         let what = format!("{} {}", message.entity, message.method);
         let key = (message.entity.clone(), message.request_id.clone());
@@ -455,7 +356,25 @@ impl Store {
         self.invoke(info, invocation, task).await
     }
 
+    /// Runs a handler, and again each time that it continues as new.
     async fn invoke(self: &Arc<Self>, info: &TypeInfo, mut invocation: Invocation, task: u64) -> Outcome {
+        loop {
+            match self.invoke_once(info, invocation.clone(), task).await? {
+                Ended::Responded(response) => return Ok(response),
+                Ended::Continued(payload) => {
+                    invocation.payload = payload;
+                    invocation.request_id.clear();
+                }
+            }
+        }
+    }
+
+    async fn invoke_once(
+        self: &Arc<Self>,
+        info: &TypeInfo,
+        mut invocation: Invocation,
+        task: u64,
+    ) -> Result<Ended, Error> {
         let entity = invocation.entity.clone();
         let is_read_only = invocation.is_read_only;
         invocation.state = self.records.lock().entry(&entity).state.clone();
@@ -482,14 +401,21 @@ impl Store {
             records.fail(&entity, reason, &self.types);
         }
         let mut effects = result?;
-        let response = std::mem::take(&mut effects.response);
+        let ended = match effects
+            .actions
+            .iter()
+            .find(|action| action.kind() == Action::ActionContinue)
+        {
+            Some(action) => Ended::Continued(action.payload.clone()),
+            None => Ended::Responded(std::mem::take(&mut effects.response)),
+        };
         if !is_read_only {
             records.commit(&entity, info, effects)?;
         } else if effects != crate::Effects::default() {
             let message = "the handler of a read-only call has made changes";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        Ok(response)
+        Ok(ended)
     }
 }
 

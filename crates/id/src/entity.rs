@@ -27,6 +27,8 @@ pub const ENTITY_PROGRESS_BYTES: usize = 4 * 1024;
 pub const ENTITY_HISTORY: u64 = 1000;
 /// Maximum number of calls that one handler of an entity has in flight. Further ones wait.
 pub const ENTITY_CONCURRENT_CALLS: usize = 128;
+/// Maximum of the limit on how many steps with one name run at once.
+pub const ENTITY_STEP_CONCURRENCY: u32 = 256;
 /// Maximum number of handlers that a member declares. With more, a rolling update does not consider them.
 pub const ENTITY_METHODS: usize = 1024;
 /// Maximum number of entities that a member reports as still running after their shards have moved.
@@ -35,6 +37,8 @@ pub const ENTITY_FINISHING: usize = 4096;
 pub const ENTITY_RETRY_MIN_MS: u64 = 250;
 /// Longest delay before a retry of an entity's message or step, in milliseconds.
 pub const ENTITY_RETRY_MAX_MS: u64 = 60 * 1000;
+/// Time after which a parked timer is retried, in milliseconds.
+pub const ENTITY_PARKED_TIMER_MS: u64 = 30 * 1000;
 /// Maximum number of messages, timers and other actions in one commit of an entity.
 pub const ENTITY_ACTIONS: usize = 256;
 /// Maximum number of an entity's calls and messages that are committed together.
@@ -57,7 +61,9 @@ pub const ENTITY_SHARDS: usize = 1024;
 pub const ENTITY_MEMBERS: usize = 256;
 /// Maximum number of an application's entity types.
 pub const ENTITY_TYPES: usize = 256;
-/// Time for which the response to an entity's request ID is remembered at least, by default, in milliseconds.
+/// Default time for which the response to a request ID that its caller has chosen is remembered at least, in milliseconds.
+pub const ENTITY_CHOSEN_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
+/// The same for a generated request ID.
 pub const ENTITY_RESPONSE_RETENTION_MS: u64 = 5 * 60 * 1000;
 /// Maximum of `entities.request_retention`, in milliseconds.
 pub const ENTITY_RESPONSE_RETENTION_MAX_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -74,6 +80,8 @@ pub const ENTITY_SCAN_HORIZON_MS: u64 = 1500;
 pub const CANCELLED: &str = "the request was cancelled";
 /// The message of the rejection with which a wait for a signal ends at its timeout.
 pub const TIMED_OUT: &str = "no signal arrived in time";
+/// The start of the name of the timer that is one run of a schedule.
+pub const SCHEDULED_RUN: &str = "$run:";
 
 /// Returns the delay before the next attempt of a message or a step that has failed `earlier` times before this one.
 pub fn retry_delay_ms(earlier: u32) -> u64 {

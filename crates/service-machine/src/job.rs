@@ -38,6 +38,12 @@ pub struct Job {
     pub submitted_wall_ms: u64,
     #[prost(uint64, tag = "12")]
     pub ended_wall_ms: u64,
+    /// See [`crate::command::SubmitJob::retention_ms`]. Once the job has ended, `until_ms` is the end of that time.
+    #[prost(uint64, tag = "13")]
+    pub retention_ms: u64,
+    /// Whether its worker was asked to stop, so that the claim does not count if it expires.
+    #[prost(bool, tag = "14")]
+    pub is_stopping: bool,
 }
 
 /// The state of a job.
@@ -75,4 +81,7 @@ pub struct Jobs {
     /// Ids of the retained finished jobs, in the order in which they ended.
     #[prost(uint64, repeated, tag = "2")]
     pub finished: Vec<u64>,
+    /// Size of the earlier jobs that are remembered for their tokens.
+    #[prost(uint64, tag = "3")]
+    pub remembered_bytes: u64,
 }

@@ -64,7 +64,22 @@ pub fn operations(view: &dyn View, space: Space) -> Result<Vec<Operation>, ViewE
 
 /// Reads a job by id.
 pub fn job(view: &dyn View, space: Space, id: u64) -> Result<Option<Job>, ViewError> {
-    one(view, space, &Family::Job.key(id))
+    match one(view, space, &Family::Job.key(id))? {
+        Some(job) => Ok(Some(job)),
+        None => one(view, space, &Family::RememberedJob.key(id)),
+    }
+}
+
+/// Reads the ids of the first remembered jobs whose retention has ended.
+pub(crate) fn expired_jobs(
+    view: &dyn View,
+    space: Space,
+    clock_ms: u64,
+    limit: usize,
+) -> Result<Vec<u64>, ViewError> {
+    let (from, to) = (record::job_expiry(0, 0), record::job_expiry(clock_ms, 0));
+    let expired: Vec<Token> = first_in_range(view, space, (&from, &to), limit)?;
+    Ok(expired.into_iter().map(|token| token.job).collect())
 }
 
 /// Reads all retained jobs in submission order.
@@ -74,7 +89,10 @@ pub fn jobs(view: &dyn View, space: Space) -> Result<Vec<Job>, ViewError> {
 
 /// Returns the id of the job that was submitted with `token`.
 pub fn job_by_token(view: &dyn View, space: Space, token: &str) -> Result<Option<u64>, ViewError> {
-    let found: Option<Token> = one(view, space, &record::token(token))?;
+    let found: Option<Token> = match one(view, space, &record::token(token))? {
+        Some(found) => Some(found),
+        None => one(view, space, &record::remembered_token(token))?,
+    };
     Ok(found.map(|token| token.job))
 }
 
@@ -223,14 +241,27 @@ pub fn all<M: prost::Message + Default>(
 fn range<M: prost::Message + Default>(
     view: &dyn View,
     space: Space,
+    keys: (&[u8], &[u8]),
+) -> Result<Vec<M>, ViewError> {
+    first_in_range(view, space, keys, usize::MAX)
+}
+
+fn first_in_range<M: prost::Message + Default>(
+    view: &dyn View,
+    space: Space,
     (from, to): (&[u8], &[u8]),
+    limit: usize,
 ) -> Result<Vec<M>, ViewError> {
     let keys = UserRange::Until(Bytes::copy_from_slice(from), Bytes::copy_from_slice(to));
     let (from, to) = keys.heads(space);
     let mut found = Vec::new();
     view.scan(&from, &to, false, &mut |_, value| {
         found.push(Bytes::copy_from_slice(value));
-        ControlFlow::Continue(())
+        if found.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
     let record = |value| {
         let head = kv::resolve(view, space, decode("a head record", value)?)?;

@@ -17,11 +17,15 @@
 //! volume/HOST/NUMBER      Volume       a data directory that no instance uses
 //! guard                   GuardState   policies, budgets and overrides
 //! load                    Load         autoscaler state
+//! ~job/NUMBER             Job          a finished job that has left `job/`, until its retention ends
+//! ~token/TOKEN            Token        its token
+//! ~until/NUMBER/NUMBER    Token        the same by that time
 //! ```
 //!
 //! `NUMBER` is 16 hexadecimal digits, so keys sort numerically.
 
 mod endpoint;
+mod tokens;
 
 use std::collections::BTreeMap;
 use types::epoch::RestoreJump;
@@ -29,6 +33,7 @@ use types::epoch::RestoreJump;
 use bytes::Bytes;
 
 pub use self::endpoint::Endpoint;
+pub use self::tokens::{Token, job_expiry, remembered_token, token};
 use super::backup::Restore;
 use super::drill::DrillHistory;
 use super::job::Jobs;
@@ -48,6 +53,9 @@ pub const TRAFFIC: &[u8] = b"endpoint";
 /// The key range that load balancers watch: inclusive start, exclusive end.
 pub const ENDPOINTS: (&[u8], &[u8]) = (b"endpoint", b"endpoint0");
 
+/// The key range without the remembered jobs, of which there can be millions.
+pub const CURRENT: (&[u8], &[u8]) = (b"\0", b"~");
+
 /// The kinds of record that are keyed by a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
@@ -63,6 +71,8 @@ pub enum Family {
     Event,
     /// [`super::Job`].
     Job,
+    /// [`super::Job`], once it is only remembered for its token.
+    RememberedJob,
 }
 
 impl Family {
@@ -74,6 +84,7 @@ impl Family {
             Family::Operation => "operation",
             Family::Event => "event",
             Family::Job => "job",
+            Family::RememberedJob => "~job",
         }
     }
 
@@ -96,18 +107,6 @@ impl Family {
             format!("{}0", self.name()).into(),
         )
     }
-}
-
-/// Key of the record for a job's idempotency token.
-pub fn token(token: &str) -> Bytes {
-    format!("token/{token}").into()
-}
-
-/// Maps an idempotency token to its job.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Token {
-    #[prost(uint64, tag = "1")]
-    pub job: u64,
 }
 
 /// The root record of a service.

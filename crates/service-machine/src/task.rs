@@ -3,10 +3,7 @@
 //!
 //! A run is an [`Operation`] of its task, whose data is a [`Run`]. Each attempt is an instance of its own.
 
-use chrono::TimeZone;
-use chrono_tz::Tz;
-use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use holdfast_cron::{Schedule, Zone};
 use machine::record::encode;
 use machine::validation::ValidationError;
 use prost::Message;
@@ -107,48 +104,19 @@ impl StartRun {
     }
 }
 
-/// A parsed schedule.
-pub struct Schedule {
-    cron: Cron,
-    zone: Tz,
-}
-
 impl TaskPolicy {
-    /// Parses the schedule, if there is one. The state machine must not call this, because builds know different time zones.
+    /// Parses the schedule, if there is one. The state machine must not call this, because hosts know different time zones.
     pub fn schedule(&self) -> Result<Option<Schedule>, ValidationError> {
-        let invalid = |field: &str, text| ValidationError {
+        let invalid = |field: &str, error: holdfast_cron::Error| ValidationError {
             field: format!("task.{field}"),
-            text,
+            text: error.to_string(),
         };
-        let zone = self.time_zone.parse().map_err(|_| {
-            let text = format!("expected a name such as Europe/Berlin, got {:?}", self.time_zone);
-            invalid("time_zone", text)
-        })?;
+        let zone = Zone::find(&self.time_zone).map_err(|error| invalid("time_zone", error))?;
         if self.schedule.is_empty() {
             return Ok(None);
         }
-        let parser = CronParser::builder()
-            .seconds(Seconds::Disallowed)
-            .year(Year::Disallowed)
-            .build();
-        let cron = parser.parse(&self.schedule).map_err(|error| {
-            let text = format!("expected a cron expression such as \"30 2 * * *\": {error}");
-            invalid("schedule", text)
-        })?;
-        let schedule = Schedule { cron, zone };
-        match schedule.next_after(0) {
-            Some(_) => Ok(Some(schedule)),
-            None => Err(invalid("schedule", "matches no date".to_owned())),
-        }
-    }
-}
-
-impl Schedule {
-    /// The first time after `wall_ms`. Both are in milliseconds since the Unix epoch.
-    pub fn next_after(&self, wall_ms: u64) -> Option<u64> {
-        let after = self.zone.timestamp_opt((wall_ms / 1000) as i64, 0).single()?;
-        let next = self.cron.find_next_occurrence(&after, false).ok()?;
-        next.timestamp_millis().try_into().ok()
+        let schedule = Schedule::parse(&self.schedule, zone).map_err(|error| invalid("schedule", error))?;
+        Ok(Some(schedule))
     }
 }
 
@@ -184,32 +152,6 @@ mod tests {
             schedule: schedule.to_owned(),
             time_zone: time_zone.to_owned(),
             ..TaskPolicy::default()
-        }
-    }
-
-    #[test]
-    fn nightly_run_happens_once_when_the_clocks_change() {
-        let schedule = policy("30 2 * * *", "Europe/Berlin").schedule().unwrap().unwrap();
-        for (first, expected) in [
-            (
-                "2027-03-27T12:00:00Z",
-                ["2027-03-28 01:00:00 UTC", "2027-03-29 00:30:00 UTC"],
-            ),
-            (
-                "2027-10-30T12:00:00Z",
-                ["2027-10-31 00:30:00 UTC", "2027-11-01 01:30:00 UTC"],
-            ),
-        ] {
-            let mut wall_ms = chrono::DateTime::parse_from_rfc3339(first)
-                .unwrap()
-                .timestamp_millis() as u64;
-            let found = [(); 2].map(|()| {
-                wall_ms = schedule.next_after(wall_ms + 500).unwrap();
-                chrono::DateTime::from_timestamp_millis(wall_ms as i64)
-                    .unwrap()
-                    .to_string()
-            });
-            assert_eq!(found, expected);
         }
     }
 

@@ -343,8 +343,14 @@ pub const CLAIMED_ADDRESSES: usize = 64;
 pub const RESERVED_ADDRESSES: usize = 1024;
 /// Maximum number of queued or running jobs per service.
 pub const JOBS_OPEN: u32 = 1000;
-/// Number of finished jobs retained per service.
+/// Number of finished jobs that a service lists.
 pub const JOBS_FINISHED: usize = 100;
+/// Time for which a finished job is remembered at least if its submitter has chosen the token, in milliseconds.
+pub const JOB_CHOSEN_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
+/// The same for a generated token.
+pub const JOB_GENERATED_RETENTION_MS: u64 = 5 * 60 * 1000;
+/// Size of a service's remembered jobs at which it accepts no further one with a token, in bytes.
+pub const JOBS_REMEMBERED_BYTES: u64 = 512 * 1024 * 1024;
 /// Maximum size of a job's input, and of its result, in bytes.
 pub const JOB_BYTES: usize = 4096;
 /// Maximum number of times that a job can be claimed. The job fails once this many workers have died while

@@ -40,6 +40,7 @@ const TESTKIT: &str = "testkit";
 pub const LAYERS: &[Row] = &[
     row(0, "holdfast-id", &[]),
     row(0, "holdfast-file", &[]),
+    row(0, "holdfast-cron", &[]),
     row(0, "jinja", &[]),
     row(1, "pki", &["holdfast-file"]),
     row(1, "keyring", &["holdfast-file"]),
@@ -55,10 +56,10 @@ pub const LAYERS: &[Row] = &[
     row(2, "testkit", &["env"]),
     row(2, "proto", &["holdfast-api"]),
     row(3, "holdfast-client", &["holdfast-api", "holdfast-tls", "pki", "holdfast-file"]),
-    row(3, "service-machine", &["types", "machine"]),
+    row(3, "service-machine", &["types", "machine", "holdfast-cron"]),
     row(4, "entity-machine", &["types", "machine", "service-machine"]),
     row(5, "state-machine", &["machine", "service-machine", "entity-machine"]),
-    row(5, "holdfast-entity", &["holdfast-api", "holdfast-client", "holdfast-tls"]),
+    row(5, "holdfast-entity", &["holdfast-api", "holdfast-client", "holdfast-tls", "holdfast-cron"]),
     row(5, "spec", &["types", "machine", "holdfast-api", "service-machine", "holdfast-file", "jinja"]),
     row(5, "storage", &["types", "machine", "holdfast-file"]),
     row(5, "etcd-snapshot", &["types", "machine"]),
@@ -110,9 +111,6 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str], &str)] = &[
 /// The external crates that the pure crates may use.
 const PURE_DEPENDENCIES: &[&str] = &[
     "bytes",
-    "chrono",
-    "chrono-tz",
-    "croner",
     "prost",
     "thiserror",
     "xxhash-rust",

@@ -18,6 +18,7 @@ a child process, so they need the `holdfast` binary in `HOLDFAST_BIN` or on the 
 """
 
 from ._app import App
+from ._children import Child
 from ._client import Entities, TestKit
 from ._context import Context, Supervision, step_key
 from ._errors import Cancelled, EntityError, ErrorKind, Rejected, TimedOut
@@ -26,6 +27,7 @@ from ._typed import durable, handler
 __all__ = [
     "App",
     "Cancelled",
+    "Child",
     "Context",
     "Entities",
     "EntityError",

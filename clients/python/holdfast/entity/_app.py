@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 
 from ._branches import Branches, current, watch_loop
 from ._bridge import REACTION_ITERATIONS, Bridge, Message, decode, encode, millis
+from ._children import ContinuedAsNew
 from ._context import IDENTIFIER, Context, Supervision
-from ._errors import EntityError, ErrorKind, as_rejection, fault, rejection
+from ._errors import EntityError, ErrorKind, Rejected, fault, rejection, unwrap
 from ._pulse import pulse
 from ._structure import is_model
 from ._typed import TYPE_NAMES, codecs, is_durable, is_handler
@@ -76,10 +77,12 @@ class _Type:
         """Those that can hold a `datetime`."""
         return [name for name, codec in self.attributes.items() if codec.has_times]
 
-    def dump(self, instance: object) -> str:
-        """Returns the state to store."""
+    def dump(self, instance: object, stored: Message) -> str:
+        """Returns the state to store. `stored` has the attributes that may hold fields of newer code."""
         codec, items = self.attributes.get, vars(instance).items()
         state = {name: codec(name, UNTYPED).store(name, value) for name, value in items}
+        for name in stored.keys() & state.keys():
+            state[name] = self.attributes[name].keep_unknown_fields(name, stored[name], state[name])
         if self.timed_attributes and (zones := zones_of(self._timed_values(instance))):
             state[ZONES] = zones
         return encode(state)
@@ -87,8 +90,9 @@ class _Type:
     def _timed_values(self, instance: object) -> dict[str, Any]:
         return {name: vars(instance)[name] for name in self.timed_attributes if name in vars(instance)}
 
-    def load(self, invocation: Message) -> tuple[object, str | None]:
-        """Returns the entity, and the state that does not need to be stored again."""
+    def load(self, invocation: Message) -> tuple[object, Message, str | None]:
+        """Returns the entity, the `stored` for `dump`, and the state that need not be stored again."""
+        converted: Message = {}
         instance, stored = self.cls(), invocation["state"]
         for name, value in vars(instance).items():
             vars(instance)[name] = self.attributes.get(name, UNTYPED).stable(value)
@@ -99,12 +103,16 @@ class _Type:
             if is_old and self.migrate:
                 state = self.migrate(invocation["schema"], state)
             for name, value in state.items():
-                vars(instance)[name] = self.attributes.get(name, UNTYPED).load(value)
+                codec = self.attributes.get(name, UNTYPED)
+                vars(instance)[name] = codec.load(value)
+                # A migration decides which fields stay.
+                if codec.has_records and not is_old:
+                    converted[name] = value
             if zones:
                 vars(instance).update(with_zones(self._timed_values(instance), zones))
         if stored is None or invocation["read_only"]:
-            return instance, self.dump(instance)
-        return instance, None if is_old else stored
+            return instance, {}, self.dump(instance, {})
+        return instance, converted, None if is_old else stored
 
 
 class App:
@@ -144,8 +152,7 @@ class App:
             keep_active: Each entity stays active from the time that it first has state.
             expire_after: Seconds without a successful durable call or message until an entity is deleted.
             block_when_parked: Whether an entity's other calls, messages and timers wait while one of its
-                requests is parked. Default: only for a durable handler that has waited for a signal or has
-                a patch.
+                requests is parked. Default: true.
         """
         info = {
             "name": name,
@@ -211,7 +218,7 @@ class App:
     async def _host(self, bridge: Bridge, **options: Any) -> None:
         watch_loop(asyncio.get_running_loop())
         for kind in self._types.values():
-            kind.dump(kind.cls())
+            kind.dump(kind.cls(), {})
         methods = {
             f"{kind}.{name}": method.function
             for kind, defined in self._types.items()
@@ -251,24 +258,21 @@ class App:
         branches = Branches()
         current.set(branches)
         try:
-            instance, unchanged = kind.load(invocation)
-            arguments = (instance, Context(bridge, invocation, effects, self._threads), *arguments)
-            if method.is_async:
-                response = await method.function(*arguments)
-            else:
-                loop = asyncio.get_running_loop()
-                response = await loop.run_in_executor(self._threads, method.function, *arguments)
+            instance, stored, unchanged = kind.load(invocation)
+            context = Context(bridge, invocation, effects, self._threads)
+            response = await self._call(method, instance, context, arguments)
             if branches.is_used():
                 await branches.finish(REACTION_ITERATIONS)
             effects["response"] = encode(response)
-            if "delete" not in effects and (state := kind.dump(instance)) != unchanged:
+            if "delete" not in effects and (state := kind.dump(instance, stored)) != unchanged:
                 effects["state"] = state
             if "actions" in effects:
                 encode(effects["actions"])  # A target that is no string is this handler's failure.
             return effects
         except (Exception, asyncio.CancelledError) as error:
             cause = branches.refusal or error
-            if rejected := as_rejection(cause):
+            if rejected := unwrap(cause, Rejected):
+                await branches.wait_for_abandoned()
                 return rejection(rejected)
             # After a timeout, the traceback shows where the handler was waiting.
             if not invocation.get("is_interrupted"):
@@ -277,6 +281,21 @@ class App:
             return fault(ErrorKind.FAILED, f"{kind_name}{cause}")
         finally:
             branches.has_ended = True
+
+    async def _call(
+        self, method: _Method, instance: object, context: Context, arguments: Sequence[Any]
+    ) -> Any:
+        try:
+            if method.is_async:
+                return await method.function(instance, context, *arguments)
+            return await asyncio.wrap_future(
+                self._threads.submit(method.function, instance, context, *arguments)
+            )
+        except BaseException as error:
+            if not (continued := unwrap(error, ContinuedAsNew)):
+                raise
+        await context._continue(continued.payload)
+        return None
 
 
 def _arguments(method: _Method, invocation: Message) -> tuple[Any, ...]:

@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import itertools
 import json
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from functools import partial
-from typing import Any, NamedTuple
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple, Union
 
 from ._errors import EntityError, ErrorKind, error_of, fault
 from ._values import to_plain
@@ -24,14 +25,22 @@ REACTION_ITERATIONS = 32
 
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
+#: Makes one try of a step, with its key and its timeout.
+Execute = Callable[[str, float], Coroutine[Any, Any, Message]]
+#: The tasks of running tries, each with its step's reply. That is cancelled if the handler abandons the step.
+Tries = dict["asyncio.Task[Message]", "asyncio.Future[Any]"]
+Seconds = Union[float, timedelta]
+
+ABANDONED = fault(ErrorKind.REJECTED, "the handler has abandoned the step")
 
 encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=to_plain).encode
 
 
-class _Execute(NamedTuple):
-    """Stands for a reply when the bridge wants a step's function to be executed."""
-
-    key: str
+class _RunStep(NamedTuple):
+    execute: Execute
+    #: That of the handler, for its tries.
+    context: contextvars.Context
+    tries: Tries
 
 
 def decode(text: str | None) -> Any:
@@ -43,12 +52,8 @@ def trace_fields(carrier: Mapping[str, str] | None) -> dict[str, str]:
     return {key: carrier[key] for key in ("traceparent", "tracestate") if carrier and key in carrier}
 
 
-def millis(seconds: float) -> int:
-    return max(0, round(seconds * 1000))
-
-
-def _cancel(task: asyncio.Task[None], _: object) -> None:
-    task.cancel()
+def millis(time: Seconds) -> int:
+    return max(0, round((time.total_seconds() if isinstance(time, timedelta) else time) * 1000))
 
 
 class Bridge:
@@ -86,6 +91,7 @@ class Bridge:
         self._ids = itertools.count(1)
         self._lines: list[str] = []
         self._requests: dict[int, asyncio.Future[Any]] = {}
+        self._steps: dict[int, _RunStep] = {}
         self._handlers: dict[int, tuple[asyncio.Task[None], Message]] = {}
         self._reader = self._loop.create_task(self._read())
 
@@ -103,33 +109,20 @@ class Bridge:
                 self.send("abandon", number, {})
             raise
 
-    async def run_step(self, execute: Callable[[str], Awaitable[Message]], **fields: Any) -> str:
-        """Makes a `run` step, and returns its stored result. `execute` makes each try, with its key."""
+    async def run_step(
+        self, execute: Execute, context: contextvars.Context, tries: Tries, **fields: Any
+    ) -> str:
+        """Makes a `run` step, and returns its stored result. Each try is in `tries` while it runs."""
         if self._reader.done():
             raise self._ended()
         number = next(self._ids)
-
-        async def attempt(key: str, reply: asyncio.Future[Any]) -> None:
-            try:
-                self.send("executed", number, await execute(key))
-            except asyncio.CancelledError:
-                if reply.done():
-                    raise
-                self.send("executed", number, fault(ErrorKind.FAILED, "the function was cancelled"))
-
-        self.send("run", number, fields)
+        self.send("run", number, {"times_itself": True, **fields})
         self._requests[number] = reply = self._loop.create_future()
+        self._steps[number] = _RunStep(execute, context, tries)
         try:
-            while isinstance(payload := await reply, _Execute):
-                self._requests[number] = reply = self._loop.create_future()
-                running = self._loop.create_task(attempt(payload.key, reply))
-                # The bridge speaks again before the function returns only if that has timed out.
-                reply.add_done_callback(partial(_cancel, running))
-        except asyncio.CancelledError:
-            reply.cancel()
-            self.send("executed", number, fault(ErrorKind.REJECTED, "the handler has abandoned the step"))
-            raise
-        return str(payload)
+            return str(await reply)
+        finally:
+            del self._steps[number]
 
     def send(self, op: str, number: int, fields: Message) -> None:
         """Queues a line. The lines of one iteration of the event loop are written together."""
@@ -181,8 +174,10 @@ class Bridge:
             self._handlers[number][1].pop("patches", None)
         elif op == "ping":
             self._pong(number, REACTION_ITERATIONS)
-        elif op == "execute" and not (reply := self._requests[number]).done():
-            reply.set_result(_Execute(message.get("key", "")))
+        elif op == "clock" and number in self._handlers:
+            self._handlers[number][1]["now_ms"] = message["now_ms"]
+        elif op == "execute":
+            self._execute(number, message["key"], message["timeout_ms"] / 1000)
         elif op == "reply" and not (reply := self._requests.pop(number)).done():
             if error := message["error"]:
                 reply.set_exception(
@@ -190,6 +185,31 @@ class Bridge:
                 )
             else:
                 reply.set_result(message["payload"])
+
+    def _execute(self, number: int, key: str, timeout: float) -> None:
+        reply = self._requests[number]
+        if reply.done():
+            self.send("executed", number, ABANDONED)
+            return
+        execute, context, tries = self._steps[number]
+        task = context.run(self._loop.create_task, execute(key, timeout))
+        tries[task] = reply
+
+        def abandon(_: object) -> None:
+            task.cancel()
+
+        def report(_: object) -> None:
+            del tries[task]
+            reply.remove_done_callback(abandon)
+            if not task.cancelled():
+                self.send("executed", number, task.result())
+            elif reply.done():
+                self.send("executed", number, ABANDONED)
+            else:
+                self.send("executed", number, fault(ErrorKind.FAILED, "the function was cancelled"))
+
+        reply.add_done_callback(abandon)
+        task.add_done_callback(report)
 
     def _pong(self, number: int, iterations: int) -> None:
         if iterations:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from ..v1 import entities_pb2 as pb
 from ._app import App
-from ._bridge import Bridge, encode, millis, trace_fields
+from ._bridge import Bridge, Seconds, encode, millis, trace_fields
 from ._typed import E, reference
 
 _Self = TypeVar("_Self", bound="Entities")
@@ -62,8 +62,8 @@ class Entities:
     ) -> Any:
         """Runs a handler, and returns its response once its effects are committed.
 
-        For the application's `request_retention`, an entity answers a repeated request with its first
-        response. Another request with the same `request_id` is invalid.
+        For the application's `request_retention`, by default a day, an entity answers a repeated request with
+        its first response. Another request with the same `request_id` is invalid.
         """
         trace = trace_fields(trace_context)
         return await self._call(pb.CALL_DURABLE, entity, method, argument, request_id=request_id, **trace)
@@ -87,7 +87,7 @@ class Entities:
         method: str,
         argument: Any = None,
         *,
-        delay: float = 0,
+        delay: Seconds = 0,
         request_id: str = "",
         trace_context: Mapping[str, str] | None = None,
     ) -> None:
@@ -168,7 +168,7 @@ class TestKit(Entities):
         """
         await self.advance(0)
 
-    async def advance(self, seconds: float) -> None:
+    async def advance(self, seconds: Seconds) -> None:
         """Like `deliver`, while the clock moves on: timers fire, waits time out and state expires."""
         await self._request("advance", time_ms=millis(seconds))
 

@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
+import hashlib
 import itertools
 import logging
+import os
 import re
+import time
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone, tzinfo
 from functools import partial
-from typing import Any, TypeVar, overload
+from random import Random
+from typing import Any, NoReturn, TypeVar, overload
+from uuid import UUID
 
 from ..v1 import entities_pb2 as pb
 from ..v1 import entity_store_pb2 as store
 from ._branches import Branches, Step, current
-from ._bridge import Bridge, Message, encode, millis, trace_fields
-from ._errors import EntityError, ErrorKind, as_rejection, fault, rejection
+from ._bridge import Bridge, Message, Seconds, encode, millis, trace_fields
+from ._children import Child, ContinuedAsNew
+from ._errors import EntityError, ErrorKind, Rejected, fault, rejection, unwrap
 from ._identity import StepIdentities, identify
 from ._results import dump_result, load_result
+from ._tries import StepTimeout, Try
 from ._typed import E, reference
 from ._values import result_codec
 
@@ -28,6 +35,8 @@ R = TypeVar("R")
 
 IDENTIFIER = re.compile(r"[A-Za-z0-9_-]{1,64}")
 PROGRESS_BYTES = 4096
+PAYLOAD_BYTES = 256 * 1024
+EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 FOREVER_MS = 2**64 - 1
 #: The patch that marks the journals whose steps are checked and whose results keep their types.
 RULES = "holdfast-rules-2"
@@ -51,12 +60,16 @@ def step_key() -> str:
     raise RuntimeError("step_key() works only in the function of a `ctx.run`, with a current `holdfast`")
 
 
-def _call_in_thread(function: Callable[..., R], arguments: tuple[Any, ...]) -> R:
-    try:
-        return function(*arguments)
-    except StopIteration as error:
-        # A future cannot hold this one, and would never complete.
-        raise RuntimeError("the function raised StopIteration") from error
+def _payload(argument: Any) -> str:
+    """Encodes an argument that is sent later, so that its size is refused before the next effect."""
+    text = encode(argument)
+    if len(text) > PAYLOAD_BYTES:
+        raise EntityError(
+            f"the argument has {len(text)} bytes, but the limit is {PAYLOAD_BYTES}; "
+            "keep large data in an object store or a database, and use its key",
+            ErrorKind.INVALID,
+        )
+    return text
 
 
 @dataclass(frozen=True)
@@ -95,11 +108,11 @@ class Supervision:
 
 
 class Context:
-    """A handler's access to other entities, timers and supervision. Times are in seconds.
+    """A handler's access to other entities, timers and supervision. Times are seconds or a `timedelta`.
 
     `call`, `read`, `run`, `sleep` and `wait_for` are steps. They happen immediately, and a repeated handler
     gets their recorded results. Everything else is committed atomically with the state, and only if the
-    handler succeeds.
+    handler succeeds, except that messages to other entities leave when the handler begins to sleep or wait.
     """
 
     def __init__(
@@ -118,7 +131,8 @@ class Context:
         self.trace_context: dict[str, str] = trace_fields(invocation)
         self._bridge, self._invocation, self._effects = bridge, invocation["id"], effects
         self._calls = itertools.count()
-        self._threads = threads
+        self._threads = threads or ThreadPoolExecutor()
+        self._generators: dict[str, Random] = {}
         self._request = invocation
         self._bare_steps: set[str] = set()
         self._identities = StepIdentities()
@@ -138,6 +152,59 @@ class Context:
         call = partial(self._call, pb.CALL_DURABLE, entity, method, argument)
         return self._step(f"the call of {entity} {method}", call, has_effect=True)
 
+    def call_application(self, application: str, entity: str, method: str, argument: Any = None) -> Step:
+        """Like `call`, in another application: `NAME` in this one's namespace, or `NAMESPACE/NAME`.
+
+        The call is repeated with one request ID until it has an outcome.
+        """
+        call = partial(self._call, pb.CALL_DURABLE, entity, method, argument, application=application)
+        return self._step(f"the call of {entity} {method} in {application}", call, has_effect=True)
+
+    def start(self, entity: str, method: str, argument: Any = None) -> Coroutine[Any, Any, Child]:
+        """Starts a handler of another entity as a child, and returns its handle once that is stored."""
+        action = {"kind": store.ACTION_SEND, "target": entity, "method": method, "payload": encode(argument)}
+
+        async def start() -> Child:
+            request_id = await self._bridge.request("post", parent=self._invocation, action=action)
+            return Child(self, entity, request_id)
+
+        return self._step(f"the start of {entity} {method}", start, has_effect=True)
+
+    def signal(self, entity: str, name: str, value: Any = None, *, request_id: str = "") -> Step:
+        """Like `Entities.signal`, as a step. Raises `INVALID` if the request has ended or is unknown."""
+        action = {"kind": store.ACTION_SIGNAL, "target": entity, "method": name, "request_id": request_id}
+        return self._post(f'the signal "{name}" to {entity}', {**action, "payload": encode(value)})
+
+    def continue_as_new(self, argument: Any = None) -> NoReturn:
+        """Ends the handler, commits its changes, and runs it again with `argument` and an empty journal.
+
+        The request goes on: it keeps its signals and its caller, and nothing else runs in between. Each run
+        has a `request_id` of its own.
+        """
+        raise ContinuedAsNew(_payload(argument))
+
+    def now(self) -> datetime:
+        """Returns the current time in UTC. A replay gets the same, and a test kit has its own clock."""
+        key = hashlib.blake2b(self._branches.next_name("now").encode(), digest_size=8).hexdigest()
+        if (time_ms := self._request.get("times", {}).get(key)) is None:
+            time_ms = self._request.get("now_ms") or time.time_ns() // 1_000_000
+            self._note(now=(key, time_ms))
+        return EPOCH + timedelta(milliseconds=time_ms)
+
+    def uuid(self) -> UUID:
+        """Returns a new UUID, which is the same in each replay and attempt.
+
+        It follows from the request's ID, so it is no secret.
+        """
+        return UUID(bytes=self._draw(f"uuid {self._branches.next_name('uuid')}"), version=4)
+
+    def random(self) -> Random:
+        """Returns the current task's generator, whose numbers are repeated like those of `uuid`."""
+        path = self._branches.path()
+        if path not in self._generators:
+            self._generators[path] = Random(self._draw(f"random {path}"))
+        return self._generators[path]
+
     async def read(self, entity: str, method: str, argument: Any = None) -> Any:
         """Makes a linearizable read-only call of another entity."""
         return await self._call(pb.CALL_READ, entity, method, argument)
@@ -149,7 +216,8 @@ class Context:
         function: Callable[..., Awaitable[R]],
         *arguments: Any,
         attempts: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
+        concurrency: int | None = None,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
     def run(
@@ -158,7 +226,8 @@ class Context:
         function: Callable[..., R],
         *arguments: Any,
         attempts: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
+        concurrency: int | None = None,
     ) -> Coroutine[Any, Any, R]: ...
     def run(
         self,
@@ -166,7 +235,8 @@ class Context:
         function: Callable[..., Any],
         *arguments: Any,
         attempts: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
+        concurrency: int | None = None,
     ) -> Step:
         """Calls a function that has an effect outside Holdfast, or reads something such as the time.
 
@@ -179,12 +249,16 @@ class Context:
         at a second one whose function has captured other values.
 
         `attempts` is the number of tries: by default `max_attempts` in a durable handler, and otherwise 1.
-        `timeout` is the time for each, by default that of a handler.
+        `timeout` is the time for each, by default that of a handler. A thread cannot be interrupted, so its
+        timeout is raised when it has ended. `concurrency` is how many steps with this name and a limit may
+        run at once in the whole application, up to 256.
 
         Raises `Rejected` if the function does, `Cancelled` if the request is, and `EntityError` for any other
         exception or a timeout.
         """
-        run = partial(self._run, name, function, arguments, attempts, timeout)
+        timeout_ms = None if timeout is None else millis(timeout)
+        options = {"attempts": attempts, "timeout_ms": timeout_ms, "concurrency": concurrency}
+        run = partial(self._run, name, function, arguments, options)
         return self._step(f'the step "{name}"', run, has_effect=True)
 
     async def _run(
@@ -192,8 +266,7 @@ class Context:
         name: str,
         function: Callable[..., Any],
         arguments: tuple[Any, ...],
-        attempts: int | None,
-        timeout: float | None,
+        options: Message,
     ) -> Any:
         is_strict, codec = self._branches.is_strict, result_codec(function)
         data, hidden = identify(arguments, reads_models=is_strict)
@@ -206,20 +279,16 @@ class Context:
         if not arguments:
             self._bare_steps.add(name)
 
-        async def execute(key: str) -> Message:
-            current.set(None)
+        async def execute(key: str, timeout: float) -> Message:
             _step_key.set(None if is_ambiguous else key)
             try:
-                if inspect.iscoroutinefunction(function):
-                    result = function(*arguments)
-                else:
-                    call = partial(copy_context().run, _call_in_thread, function, arguments)
-                    result = await asyncio.get_running_loop().run_in_executor(self._threads, call)
-                result = await result if inspect.isawaitable(result) else result
+                result = await Try(timeout).call(function, arguments, self._threads)
+            except StepTimeout as error:
+                return fault(ErrorKind.FAILED, str(error))
             except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
                 raise
             except BaseException as error:
-                if rejected := as_rejection(error):
+                if rejected := unwrap(error, Rejected):
                     return rejection(rejected)
                 # A library's `sys.exit` would end the member, and so repeat the steps of all its entities.
                 log.exception("the step %s of %s failed", name, self.entity)
@@ -232,17 +301,20 @@ class Context:
                     ErrorKind.INVALID, f"{name} has succeeded, but its result cannot be stored: {error}"
                 )
 
+        context = copy_context()
+        context.run(current.set, None)
         result = await self._bridge.run_step(
             execute,
+            context,
+            self._branches.tries,
             parent=self._invocation,
             name=name,
             arguments=data,
-            attempts=attempts,
-            timeout_ms=None if timeout is None else millis(timeout),
+            **options,
         )
         return load_result(codec, result)
 
-    def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
+    def sleep(self, seconds: Seconds) -> Coroutine[Any, Any, None]:
         """Waits, also across restarts. Raises `Cancelled` if the request is.
 
         For longer than a second, the handler leaves memory with `asyncio.CancelledError`, and is then
@@ -252,14 +324,13 @@ class Context:
         sleep = partial(self._bridge.request, "sleep", parent=self._invocation, time_ms=time_ms)
         return self._step("a sleep", sleep, has_effect=False)
 
-    def wait_for(self, name: str, timeout: float | None = None) -> Step:
+    def wait_for(self, name: str, timeout: Seconds | None = None) -> Step:
         """Waits like `sleep` until a caller sends this request the signal `name`, and returns its value.
 
         One that has arrived earlier is taken immediately. Raises `TimedOut` after `timeout`.
         """
         time_ms = FOREVER_MS if timeout is None else min(millis(timeout), FOREVER_MS)
-        wait = partial(self._bridge.request, "wait", parent=self._invocation, name=name, time_ms=time_ms)
-        return self._step(f'the wait for "{name}"', wait, has_effect=False)
+        return self._wait(f'the wait for "{name}"', name=name, time_ms=time_ms)
 
     def set_progress(self, progress: Any) -> None:
         """Publishes up to 4 KiB of JSON, which callers can read from the next step until the end."""
@@ -291,19 +362,50 @@ class Context:
         """
         self._note(allow_cancel=True)
 
-    def send(self, entity: str, method: str, argument: Any = None, *, delay: float = 0) -> None:
-        """Sends a one-way message. It takes effect once, and in order unless it has a delay."""
-        self._act(store.ACTION_SEND, entity, method=method, payload=encode(argument), delay_ms=millis(delay))
+    def send(self, entity: str, method: str, argument: Any = None, *, delay: Seconds = 0) -> None:
+        """Sends a one-way message. It takes effect once, and in order unless it has a delay.
 
-    def set_timer(self, name: str, delay: float, method: str, argument: Any = None) -> None:
+        It leaves with the commit, or when the handler begins to sleep or wait. A replay must then give it the
+        same argument.
+        """
+        self._act(
+            store.ACTION_SEND, entity, method=method, payload=_payload(argument), delay_ms=millis(delay)
+        )
+        self._move_to_outbox()
+
+    def set_timer(self, name: str, delay: Seconds, method: str, argument: Any = None) -> None:
         """Sets this entity's durable timer `name`, replacing one with that name. It runs `method` once."""
         self._act(
-            store.ACTION_SEND, timer=name, method=method, payload=encode(argument), delay_ms=millis(delay)
+            store.ACTION_SEND, timer=name, method=method, payload=_payload(argument), delay_ms=millis(delay)
         )
 
     def cancel_timer(self, name: str) -> None:
         """Cancels the timer `name`, if it is set."""
         self._act(store.ACTION_CANCEL_TIMER, timer=name)
+
+    def set_schedule(
+        self,
+        name: str,
+        method: str,
+        argument: Any = None,
+        *,
+        every: Seconds | None = None,
+        cron: str | None = None,
+        zone: str | tzinfo = "UTC",
+    ) -> None:
+        """Runs `method` at an interval, or at the times of a `cron` expression in `zone`.
+
+        It replaces this entity's schedule with that name. A run is a message. One that uses up its attempts
+        ends as failed, and the schedule goes on. Runs never overlap, and those that were missed become one.
+        """
+        if (every is None) == (cron is None):
+            raise ValueError(f"the schedule {name!r} needs either `every` or `cron`")
+        schedule = {"cron": cron, "zone": str(zone)} if every is None else {"every_ms": millis(every)}
+        self._act(store.ACTION_SEND, timer=name, method=method, payload=_payload(argument), schedule=schedule)
+
+    def cancel_schedule(self, name: str) -> None:
+        """Cancels the schedule `name`, if it is set."""
+        self._act(store.ACTION_CANCEL_TIMER, timer=name, cancels_schedule=True)
 
     def spawn(self, child: str, policy: Supervision) -> None:
         """Makes `child` a child of this entity, or changes its policy. See `on_child_failed`."""
@@ -335,7 +437,42 @@ class Context:
 
     def _step(self, description: str, perform: Callable[[], Step], *, has_effect: bool) -> Step:
         self._branches.is_strict = self._patch(RULES, is_deprecated=True)
+        self._move_to_outbox()
         return self._branches.track(description, perform, has_effect=has_effect)
+
+    def _wait(self, description: str, **fields: Any) -> Step:
+        wait = partial(self._bridge.request, "wait", parent=self._invocation, **fields)
+        return self._step(description, wait, has_effect=False)
+
+    def _post(self, description: str, action: Message) -> Step:
+        post = partial(self._bridge.request, "post", parent=self._invocation, action=action)
+        return self._step(description, post, has_effect=True)
+
+    def _move_to_outbox(self) -> None:
+        """Once the handler makes steps, its journal decides when messages to other entities leave."""
+        if not self._branches.is_strict or not (actions := self._effects.get("actions")):
+            return
+
+        def leaves(action: Message) -> bool:
+            target = action["target"]
+            is_other = isinstance(target, str) and target not in ("", self.entity)
+            return is_other and action["kind"] == store.ACTION_SEND
+
+        if messages := list(filter(leaves, actions)):
+            self._note(messages=messages)
+            actions[:] = itertools.filterfalse(leaves, actions)
+
+    def _draw(self, what: str) -> bytes:
+        if not self.request_id:  # A read-only call, which is never replayed.
+            return os.urandom(16)
+        origin = f"{self.entity}\n{self._request['method']}\n{what}\n{self.request_id}"
+        return hashlib.blake2b(origin.encode(), digest_size=16).digest()
+
+    async def _continue(self, payload: str) -> None:
+        if RULES not in self._patches:
+            # Only an invocation can continue, and a step opens one.
+            await self.sleep(0)
+        self._act(store.ACTION_CONTINUE, payload=payload)
 
     def _note(self, **fields: Any) -> None:
         self._bridge.send_from_any_thread("note", self._invocation, fields)
@@ -353,8 +490,8 @@ class Context:
     def _act(self, kind: int, target: str = "", **fields: Any) -> None:
         self._effects.setdefault("actions", []).append({"kind": kind, "target": target, **fields})
 
-    async def _call(self, kind: int, entity: str, method: str, argument: Any) -> Any:
+    async def _call(self, kind: int, entity: str, method: str, argument: Any, **fields: Any) -> Any:
         parent = (self._invocation, next(self._calls))
         return await self._bridge.request(
-            "call", kind=kind, entity=entity, method=method, payload=encode(argument), parent=parent
+            "call", kind=kind, entity=entity, method=method, payload=encode(argument), parent=parent, **fields
         )

@@ -8,6 +8,7 @@ import enum
 import json
 import logging
 import sys
+from typing import TypeVar
 
 from ..v1 import entities_pb2 as pb
 from ._values import Codec, attribute_codecs
@@ -17,6 +18,8 @@ CANCELLED = "the request was cancelled"
 #: The same for a wait at its timeout.
 TIMED_OUT = "no signal arrived in time"
 CLASS_INFO_BYTES = 512
+
+X = TypeVar("X", bound=BaseException)
 
 log = logging.getLogger("holdfast.entity")
 
@@ -117,12 +120,12 @@ def fault(kind: ErrorKind, message: str, class_info: str = "") -> dict[str, obje
     return {"error": {"kind": kind.value, "message": message, "class_info": class_info}}
 
 
-def as_rejection(error: BaseException) -> Rejected | None:
-    """Returns the error if it is `Rejected`, or the first of a `TaskGroup`'s errors if all of them are."""
-    if isinstance(error, Rejected):
+def unwrap(error: BaseException, cls: type[X]) -> X | None:
+    """Returns the error if it has the class, or the first of a `TaskGroup`'s errors if all of them have."""
+    if isinstance(error, cls):
         return error
     if sys.version_info >= (3, 11) and isinstance(error, builtins.BaseExceptionGroup):
-        members = list(map(as_rejection, error.exceptions))
+        members = [unwrap(member, cls) for member in error.exceptions]
         return members[0] if all(members) else None
     return None
 

@@ -40,6 +40,8 @@ class Codec:
         self.converts = is_checked and not all(map(_is_json_type, parts))
         sets = (schema.SetType, schema.FrozenSetType)
         self.has_sets = has_models or any(isinstance(part, sets) for part in parts)
+        records = (schema.DataclassType, schema.StructType)
+        self.has_records = has_models or any(isinstance(part, records) for part in parts)
         self.has_times = has_models or any(isinstance(part, schema.DateTimeType) for part in parts)
 
     def check(self, plain: Any) -> Any:
@@ -69,6 +71,23 @@ class Codec:
         expected = "annotate it in the class" if self.annotation is Any else f"it must be {self.annotation}"
         raise TypeError(f"{name} is not JSON serializable without loss; {expected}: {value!r:.200}")
 
+    def keep_unknown_fields(self, name: str, stored: Any, plain: Any) -> Any:
+        """Returns what replaces `stored`, or raises `TypeError` if `plain` would drop a field of newer code.
+
+        Such a field cannot be carried over into a changed value, since its record may be another one by then.
+        """
+        if plain == stored or not (missing := _field_paths(stored) - _field_paths(plain)):
+            return plain
+        known = to_plain(self.load(stored))
+        if plain == known:
+            return stored
+        if unknown := missing - _field_paths(known):
+            raise TypeError(
+                f"changing {name} would drop {'.'.join((name, *min(unknown)))}, which this code does not "
+                "know; deploy code that does, or raise the schema version to remove it"
+            )
+        return plain
+
     def convert_exactly(self, value: Any) -> Any:
         """Returns JSON's own types, or raises `TypeError` or `ValueError` unless they restore the value."""
         plain = to_plain(value)
@@ -78,6 +97,15 @@ class Codec:
         if loaded != value and not _is_json(value):
             raise TypeError(f"{value!r:.200} would return as {loaded!r:.200}")
         return plain
+
+
+def _field_paths(plain: Any) -> set[tuple[str, ...]]:
+    """Returns the keys at any depth, each with those that lead to it. A list's elements share a path."""
+    if isinstance(plain, dict):
+        return {(key, *rest) for key, item in plain.items() for rest in ((), *_field_paths(item))}
+    if isinstance(plain, (list, tuple)):
+        return set().union(*map(_field_paths, plain))
+    return set()
 
 
 def to_plain(value: Any) -> Any:

@@ -27,6 +27,11 @@ pub struct InstanceSlot {
     is_sigterm_pending: bool,
 }
 
+/// Whether a process belongs to a job of `holdfast job work`. The worker lets its job finish when it gets SIGTERM.
+fn runs_job(pid: i32) -> bool {
+    table::variable(pid, "HOLDFAST_JOB").is_some()
+}
+
 impl From<StartRecord> for InstanceSlot {
     fn from(record: StartRecord) -> InstanceSlot {
         InstanceSlot {
@@ -126,6 +131,7 @@ impl InstanceSlot {
                 // Many programs treat a second SIGTERM as a request to exit immediately.
                 let mut others = self.record.processes(&shared.owner, &shared.boot_id);
                 others.retain(|pid| table::get(*pid).is_some_and(|stat| stat.group != group));
+                others.retain(|pid| signal != Signal::TERM || !runs_job(*pid));
                 table::signal_group(group, signal);
                 others.into_iter().for_each(|pid| table::signal(pid, signal));
             }

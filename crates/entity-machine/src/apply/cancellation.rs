@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::edit::{Edit, Rejection};
-use crate::{Cancellation, Outcome, Step, StepRef};
+use crate::{Cancellation, Outcome, Step, StepKind, StepRef};
 use machine::record::encode;
 
 impl Edit<'_, '_, '_> {
@@ -63,7 +63,11 @@ impl Edit<'_, '_, '_> {
                 if open.cancellation() == Cancellation::Requested {
                     open.set_cancellation(Cancellation::Forwarded);
                 }
-                self.request_cancellation(&step.target, step.callee, depth - 1)?;
+                if step.kind() == StepKind::Child {
+                    self.cancel_child(&step.target, step.callee, depth - 1)?;
+                } else {
+                    self.request_cancellation(&step.target, step.callee, depth - 1)?;
+                }
             }
         }
         Ok(())

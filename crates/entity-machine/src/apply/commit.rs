@@ -5,15 +5,15 @@
 //! ```
 
 use prost::Message as _;
-use types::entity::{ENTITY_BATCH, ENTITY_PAYLOAD_BYTES, ENTITY_TYPES, ENTITY_WATCHERS};
+use types::entity::{ENTITY_BATCH, ENTITY_PAYLOAD_BYTES, ENTITY_TYPES};
 use types::injected_bug::{self, InjectedBug};
 
-use super::edit::{DELETED, Edit, Rejection, reject};
+use super::edit::{Edit, Rejection, reject};
 use super::{Store, validation};
 use crate::responses::Stored;
 use crate::{
-    Action, ActionKind, Application, Commit, CommitResult, Message, Response, TERMINATED, Update,
-    UpdateResult, UpdateStatus, Wake,
+    ActionKind, Application, Commit, CommitResult, Message, Response, Update, UpdateResult, UpdateStatus,
+    Wake,
 };
 use machine::apply::{CommandError, refusal};
 use machine::outcome::RefusalKind;
@@ -191,6 +191,10 @@ impl Update {
         !self.is_for_caller() && (is_unfinished || !self.started.is_empty() || self.only_records_results())
     }
 
+    fn has_step_actions(&self) -> bool {
+        self.invocation.iter().any(|update| !update.actions.is_empty())
+    }
+
     /// Whether it answers a caller outside the application, or opens an invocation for one.
     fn is_for_caller(&self) -> bool {
         self.requests().any(|request| request.step.is_none())
@@ -226,6 +230,12 @@ impl Edit<'_, '_, '_> {
         self.check_current(update)?;
         if let Some(invocation) = &update.invocation {
             self.advance(name, invocation, &mut result)?;
+            if let Some(response) = &invocation.response
+                && !update.continues()
+                && let Some(message) = self.entity(name)?.running.take()
+            {
+                self.conclude(name, &message, response.clone())?;
+            }
         }
         self.mark_started(name, &update.started)?;
         let is_deleted = update.delete && !self.postpone_expiry(update)?;
@@ -258,11 +268,12 @@ impl Edit<'_, '_, '_> {
             request_id,
             response,
             step,
+            is_chosen,
         } in &update.responses
         {
             match step {
                 Some(link) => self.respond_to_step(name, link, response.clone())?,
-                None => self.remember(name, Stored::Response, request_id, response.clone()),
+                None => self.remember(name, Stored::Response, request_id, *is_chosen, response.clone()),
             }
         }
         // An owner that believes the entity to be deleted gets the version for that, so its next update conflicts.
@@ -277,7 +288,7 @@ impl Edit<'_, '_, '_> {
     fn check_mailbox_limits(&self, update: &Update) -> Result<(), Rejection> {
         if !self.store.has_overflow() {
             self.check_mailboxes(!update.consumed.is_empty() || update.failure.is_some())
-        } else if update.failure.is_some() || update.only_advances() {
+        } else if update.failure.is_some() || (update.only_advances() && !update.has_step_actions()) {
             Ok(())
         } else {
             self.check_backlog(update.is_for_caller())
@@ -379,81 +390,5 @@ impl Edit<'_, '_, '_> {
             }
             _ => Ok(()),
         }
-    }
-
-    fn act(&mut self, update: &Update, action: &Action) -> Result<(), Rejection> {
-        let name = &update.entity;
-        let target = if action.target.is_empty() {
-            name
-        } else {
-            &action.target
-        };
-        match action.kind() {
-            ActionKind::Send => {
-                let message = Message {
-                    method: action.method.clone(),
-                    payload: action.payload.clone(),
-                    sender: update.version.map_or_else(String::new, |_| name.clone()),
-                    timer: action.timer.clone(),
-                    request_id: action.request_id.clone(),
-                    handler_id: action.handler_id.clone(),
-                    ..Message::default()
-                };
-                self.post(target, action.delay_ms, message)?;
-            }
-            ActionKind::CancelTimer => self
-                .entity(name)?
-                .messages
-                .retain(|message| message.timer != action.timer),
-            ActionKind::Spawn => {
-                self.entity(name)?.type_supervision = Some(update.supervision.unwrap_or_default());
-                self.adopt(name, target, action.supervision.unwrap_or_default())?;
-            }
-            ActionKind::Signal => self.signal(name, action)?,
-            ActionKind::Watch => self.watch(name, target)?,
-            ActionKind::Unwatch => self.entity(target)?.watchers.retain(|watcher| watcher != name),
-            ActionKind::Stop | ActionKind::Resume if self.entity(target)?.parent != *name => {
-                return reject(
-                    UpdateStatus::Invalid,
-                    format!("{target} is not a child of {name}"),
-                );
-            }
-            ActionKind::Stop => self.stop(target, "stopped by its parent")?,
-            ActionKind::Resume => self.resume(target)?,
-        }
-        Ok(())
-    }
-
-    /// Notifies a new watcher of an entity that was deleted recently, unless something has revived it.
-    fn report_earlier_deletion(&mut self, name: &str, target: &str) -> Result<(), Rejection> {
-        let watched = self.entity(target)?;
-        let is_empty = watched.state.is_none()
-            && watched.parent.is_empty()
-            && watched.running.is_none()
-            && watched.messages.is_empty();
-        let position = watched.watchers.iter().position(|watcher| watcher == name);
-        if let Some(position) = position.filter(|_| is_empty && self.store.has_signals)
-            && self.lookup(target)?.was_deleted()?
-        {
-            self.entity(target)?.watchers.remove(position);
-            self.notify(name, TERMINATED, target, DELETED)?;
-        }
-        Ok(())
-    }
-
-    fn watch(&mut self, name: &str, target: &str) -> Result<(), Rejection> {
-        let watched = self.entity(target)?;
-        if !watched.stopped.is_empty() {
-            let reason = watched.stopped.clone();
-            return self.notify(name, TERMINATED, target, &reason);
-        }
-        if watched.watchers.iter().all(|watcher| watcher != name) {
-            watched.watchers.push(name.to_owned());
-        }
-        if watched.watchers.len() > ENTITY_WATCHERS {
-            let text = format!("{target} can have at most {ENTITY_WATCHERS} watchers");
-            return reject(UpdateStatus::Invalid, text);
-        }
-        Ok(())
     }
 }

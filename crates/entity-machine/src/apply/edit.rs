@@ -9,7 +9,7 @@ use types::limits;
 
 use super::Store;
 use crate::responses::{Lookup, Stored};
-use crate::{Entity, Finished, Message, Overflow, TERMINATED, UpdateStatus, Wake, keys};
+use crate::{Entity, Finished, Message, Overflow, Permit, TERMINATED, UpdateStatus, Wake, keys};
 use machine::record::key::{self, Kind};
 use machine::record::{decode, encode};
 use machine::view::ViewError;
@@ -81,13 +81,23 @@ impl Staged {
     }
 }
 
+/// A response or a result in an edit.
+struct Remembered {
+    what: Stored,
+    /// The hash of its request.
+    hash: [u8; 16],
+    is_chosen: bool,
+    response: Bytes,
+}
+
 pub(super) struct Edit<'s, 'c, 'v> {
     pub store: &'s mut Store<'c, 'v>,
     staged: BTreeMap<String, Staged>,
     /// Steps and overflowing messages. `None` removes one.
     pub records: BTreeMap<Bytes, Option<Bytes>>,
-    /// Responses and results, by the hash of their request.
-    responses: Vec<(Stored, [u8; 16], Bytes)>,
+    responses: Vec<Remembered>,
+    /// [`crate::Usage::permits`], if it has changed them.
+    pub permits: Option<Vec<Permit>>,
     /// The invocations that it ends.
     pub finished: Vec<Finished>,
     /// The member whose update this is, or 0.
@@ -104,10 +114,11 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             staged: BTreeMap::new(),
             records: BTreeMap::new(),
             responses: Vec::new(),
+            permits: None,
             finished: Vec::new(),
             member: 0,
             sequence: store.usage.sequence,
-            clock_ms: store.context.clock_ms(),
+            clock_ms: store.clock_ms(),
             read_bytes: 0,
             store,
         }
@@ -162,15 +173,24 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
     }
 
     /// Stores a response or a result for the application's retention.
-    pub fn remember(&mut self, name: &str, what: Stored, request_id: &str, response: Bytes) {
-        self.responses
-            .push((what, keys::request_hash(name, what, request_id), response));
+    pub fn remember(&mut self, name: &str, what: Stored, request_id: &str, is_chosen: bool, response: Bytes) {
+        self.responses.push(Remembered {
+            what,
+            hash: keys::request_hash(name, what, request_id),
+            is_chosen,
+            response,
+        });
     }
 
     /// Stores what another key space has remembered, for a whole retention.
     pub fn restore_response(&mut self, hash: [u8; 16], response: Bytes) {
         // Unlike a new response, it may replace an older one.
-        self.responses.push((Stored::Result, hash, response));
+        self.responses.push(Remembered {
+            what: Stored::Result,
+            hash,
+            is_chosen: false,
+            response,
+        });
     }
 
     /// Returns what is remembered about an entity. It does not see the edit's steps and responses.
@@ -180,7 +200,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             view: &self.store.context.overlay,
             space: self.store.space,
             usage: &self.store.usage,
-            clock_ms: self.clock_ms,
+            clock_ms: self.store.context.clock_ms(),
             name,
             entity: &self.staged[name].entity,
         })
@@ -201,7 +221,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
             sender: about.to_owned(),
             ..Message::default()
         };
-        self.post(name, 0, message)
+        self.post(name, 0, message).map(drop)
     }
 
     fn notify_watchers(&mut self, name: &str, reason: &str) -> Result<(), Rejection> {
@@ -215,7 +235,7 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
     pub fn delete(&mut self, name: &str) -> Result<(), Rejection> {
         self.notify_watchers(name, DELETED)?;
         if self.store.has_signals {
-            self.remember(name, Stored::Deletion, "", Bytes::new());
+            self.remember(name, Stored::Deletion, "", false, Bytes::new());
         }
         let entity = self.entity(name)?;
         let mut old = std::mem::take(entity);
@@ -282,8 +302,20 @@ impl<'s, 'c, 'v> Edit<'s, 'c, 'v> {
         for (key, value) in std::mem::take(&mut self.records) {
             self.store.replace_record(key, value)?;
         }
-        for (what, hash, response) in std::mem::take(&mut self.responses) {
-            let period = self.store.usage.storage_period(self.clock_ms);
+        if let Some(permits) = self.permits.take() {
+            self.store.usage.permits = permits;
+        }
+        for Remembered {
+            what,
+            hash,
+            is_chosen,
+            response,
+        } in std::mem::take(&mut self.responses)
+        {
+            let period = self
+                .store
+                .usage
+                .storage_period(self.store.context.clock_ms(), is_chosen);
             let key = keys::response(self.store.space, period, &hash);
             match what {
                 // It was looked up before its handler's effects were accepted.

@@ -27,8 +27,8 @@ use types::injected_bug::{self, InjectedBug};
 use super::edit::{Edit, Rejection, reject};
 use crate::responses::Stored;
 use crate::{
-    Cancellation, Entity, ErrorKind, Finished, Invocation, InvocationStart, InvocationUpdate, Message,
-    Outcome, Retry, Step, StepKind, StepRef, UpdateResult, UpdateStatus, Wait, keys, read,
+    Action, Cancellation, Entity, ErrorKind, Finished, Invocation, InvocationStart, InvocationUpdate,
+    Message, Outcome, Retry, Step, StepKind, StepRef, UpdateResult, UpdateStatus, Wait, keys, read,
 };
 use machine::record::{decode, encode};
 
@@ -41,7 +41,7 @@ const SHOWN_SIGNALS: usize = 8;
 /// The error of a parked invocation that needs the operator's consent.
 pub(super) const STATE_CHANGED: &str = "the entity's state has changed since the invocation began";
 
-fn conflict<T>() -> Result<T, Rejection> {
+pub(super) fn conflict<T>() -> Result<T, Rejection> {
     reject(UpdateStatus::Conflict, "the entity's invocation has changed")
 }
 
@@ -103,6 +103,12 @@ impl Edit<'_, '_, '_> {
             .insert(keys::step(self.store.space, invocation, number), None);
     }
 
+    pub(super) fn remove_journal(&mut self, message: &Message) {
+        let steps = message.invocation.as_ref().map_or(0, |open| open.next_step);
+        (0..steps).for_each(|number| self.remove_step(message.id, number));
+        self.release_permits(|permit| permit.invocation == message.id);
+    }
+
     /// Returns an entity's running or parked invocation.
     pub(super) fn invocation(&mut self, name: &str, id: u64) -> Result<&mut Invocation, Rejection> {
         self.entity(name)?.invocation_mut(id).map_or_else(conflict, Ok)
@@ -112,7 +118,7 @@ impl Edit<'_, '_, '_> {
         self.entity(name)?.running.as_mut().map_or_else(conflict, Ok)
     }
 
-    /// Applies the part of an update that concerns its entity's invocation.
+    /// Applies the part of an update that concerns its entity's invocation, except for its end.
     pub(super) fn advance(
         &mut self,
         name: &str,
@@ -139,20 +145,21 @@ impl Edit<'_, '_, '_> {
         if update.steps.iter().any(|step| step.number >= update.next_step) {
             self.running(name)?.clear_suspicion();
         }
-        for step in &update.steps {
-            let step = self.begin_step(name, id, step)?;
-            result.steps.extend(step.filter(|step| step.result.is_some()));
+        for asked in &update.steps {
+            let step = self.begin_step(name, id, asked, update.actions.get(&asked.number))?;
+            match step {
+                Some(step) if step.result.is_some() => result.steps.push(step),
+                Some(_) if asked.concurrency > 0 && !self.take_permit(id, asked) => {
+                    result.queued.push(asked.number)
+                }
+                Some(_) | None => {}
+            }
         }
         if !update.awaited.is_empty() {
             self.suspend(name, id, &update.awaited)?;
         }
         if !update.park.is_empty() {
             self.park(name, id, &update.park)?;
-        }
-        if let Some(response) = &update.response
-            && let Some(message) = self.entity(name)?.running.take()
-        {
-            self.conclude(name, &message, response.clone())?;
         }
         Ok(())
     }
@@ -171,6 +178,7 @@ impl Edit<'_, '_, '_> {
                 } else {
                     String::new()
                 },
+                is_chosen: request.is_chosen,
                 due_ms: clock_ms,
                 ..Message::default()
             }
@@ -233,6 +241,7 @@ impl Edit<'_, '_, '_> {
         }
         let mut step = Step {
             callee: 0,
+            concurrency: 0,
             ..asked.clone()
         };
         step.due_ms = if step.is_timed() {
@@ -240,12 +249,16 @@ impl Edit<'_, '_, '_> {
         } else {
             0
         };
-        if is_beyond(1) && open.full_at.is_none() && !step.kind().is_observation() {
+        let can_fail = !step.kind().is_observation() && !step.kind().has_action();
+        if is_beyond(1) && open.full_at.is_none() && can_fail {
             open.full_at = Some(step.number);
             // Concurrent steps can overshoot the limit by any amount, which must not use up the reserve.
             open.journal_bytes = open.journal_bytes.min(ENTITY_JOURNAL_BYTES);
             step.result = Some(encode(&Outcome::error(ErrorKind::Invalid, too_long())));
-        } else if step.is_cancellable && open.cancellation() == Cancellation::Requested {
+        } else if step.is_cancellable
+            && !step.kind().has_action()
+            && open.cancellation() == Cancellation::Requested
+        {
             open.set_cancellation(Cancellation::Delivered);
             step.result = Some(encode(&Outcome::cancelled()));
         }
@@ -253,17 +266,26 @@ impl Edit<'_, '_, '_> {
         open.journal_bytes += asked.encoded_len() as u64;
         open.progress_ms = clock_ms;
         open.has_signals |= step.kind().needs_signals();
-        if has_signals && !step.kind().is_observation() {
+        if has_signals && can_fail {
             open.is_shielded = !step.is_cancellable;
         }
         Ok(step)
     }
 
     /// Records a new step, or the wait of one that is performed again. Returns it, unless it began with its result.
-    fn begin_step(&mut self, name: &str, id: u64, asked: &Step) -> Result<Option<Step>, Rejection> {
+    fn begin_step(
+        &mut self,
+        name: &str,
+        id: u64,
+        asked: &Step,
+        action: Option<&Action>,
+    ) -> Result<Option<Step>, Rejection> {
         let mut step = match asked.number.cmp(&self.invocation(name, id)?.next_step) {
             Ordering::Less => self.step(id, asked.number)?.map_or_else(conflict, Ok)?,
-            Ordering::Equal => self.new_step(name, id, asked)?,
+            Ordering::Equal => {
+                let step = self.new_step(name, id, asked)?;
+                self.perform(name, id, step, action)?
+            }
             Ordering::Greater => return conflict(),
         };
         if let Some(result) = self.outcome_of_wait(name, id, &step)? {
@@ -296,7 +318,7 @@ impl Edit<'_, '_, '_> {
     }
 
     /// Returns the path on which `target` waits for `name`, if there is one.
-    fn find_cycle(&mut self, name: &str, target: &str) -> Result<Option<String>, Rejection> {
+    pub(super) fn find_cycle(&mut self, name: &str, target: &str) -> Result<Option<String>, Rejection> {
         let mut seen = BTreeSet::new();
         let mut paths = vec![vec![name.to_owned(), target.to_owned()]];
         while let Some(path) = paths.pop() {
@@ -329,6 +351,7 @@ impl Edit<'_, '_, '_> {
         let Some(mut step) = step.filter(|step| step.result.is_none()) else {
             return Ok(());
         };
+        self.release_permits(|permit| (permit.invocation, permit.step) == (link.invocation, link.number));
         let entity = self.entity(&link.entity)?;
         let Some(open) = entity.invocation_mut(link.invocation) else {
             return reject(
@@ -383,7 +406,10 @@ impl Edit<'_, '_, '_> {
             self.end_first_wait(name, id, awaited)?;
         }
         for &number in awaited {
-            let step = self.step(id, number)?;
+            let mut step = self.step(id, number)?;
+            if let Some(child) = step.as_mut().filter(|step| step.kind() == StepKind::Child) {
+                self.await_child(name, id, child)?;
+            }
             let wait = step
                 .as_ref()
                 .filter(|step| step.kind() == StepKind::Wait && step.result.is_none());
@@ -425,7 +451,10 @@ impl Edit<'_, '_, '_> {
             self.entity(name)?.release_signals(message.id);
         }
         let open = message.invocation.as_deref();
-        (0..open.map_or(0, |open| open.next_step)).for_each(|number| self.remove_step(message.id, number));
+        self.remove_journal(message);
+        if let Some(link) = &message.parent_step {
+            self.record_result(link, response.clone())?;
+        }
         match open {
             Some(Invocation {
                 caller: Some(link), ..
@@ -442,9 +471,21 @@ impl Edit<'_, '_, '_> {
                         .iter_mut()
                         .for_each(|error| error.class_info.clear());
                 }
-                self.remember(name, Stored::Response, &message.request_id, encode(&outcome));
+                self.remember(
+                    name,
+                    Stored::Response,
+                    &message.request_id,
+                    message.is_chosen,
+                    encode(&outcome),
+                );
             }
-            Some(_) | None => self.remember(name, Stored::Result, &message.request_id, response),
+            Some(_) | None => self.remember(
+                name,
+                Stored::Result,
+                &message.request_id,
+                message.is_chosen,
+                response,
+            ),
         }
         Ok(())
     }

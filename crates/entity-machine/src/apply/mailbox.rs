@@ -101,15 +101,17 @@ fn exceeds(new: (usize, usize), old: (usize, usize), count_limit: usize, bytes_l
 }
 
 impl Edit<'_, '_, '_> {
-    /// Adds a message with a new id, behind all that are due at the same time. A timer replaces its predecessor.
-    pub(super) fn post(&mut self, name: &str, delay_ms: u64, mut message: Message) -> Result<(), Rejection> {
-        message.id = self.next_id();
+    /// Adds a message behind all that are due at the same time, and returns its new id. A timer replaces its predecessor.
+    pub(super) fn post(&mut self, name: &str, delay_ms: u64, mut message: Message) -> Result<u64, Rejection> {
+        let id = self.next_id();
+        message.id = id;
         message.due_ms = self.clock_ms.saturating_add(delay_ms);
         if self.store.has_signals && message.handler_id.is_empty() {
             // After a restore the id alone would be used again.
             message.handler_id = format!("$message-{}-{}", message.id, self.store.context.state.wall_ms);
         }
-        self.enqueue(name, message)
+        self.enqueue(name, message)?;
+        Ok(id)
     }
 
     /// Like [`Edit::post`], for a message that has its id and its due time.

@@ -237,8 +237,8 @@ fn check_unchanged(entity: &Entity, is_selected: impl Fn(&Message) -> bool) -> R
 }
 
 impl Edit<'_, '_, '_> {
-    /// Returns parked messages to the mailbox. A timer becomes a message, so that it replaces no newer timer.
-    fn retry_parked(
+    /// Returns parked messages to the mailbox. A timer that may have a successor becomes a message, so that it does not replace that.
+    pub(super) fn retry_parked(
         &mut self,
         name: &str,
         is_selected: impl Fn(&Message) -> bool,
@@ -250,7 +250,9 @@ impl Edit<'_, '_, '_> {
             if is_retried {
                 message.attempts = 0;
                 message.error.clear();
-                message.timer.clear();
+                if std::mem::take(&mut message.unpark_ms) == 0 {
+                    message.timer.clear();
+                }
                 message.clear_suspicion();
             }
             let id = message.id;

@@ -52,7 +52,7 @@ impl Entity {
 }
 
 impl Edit<'_, '_, '_> {
-    /// Stores a caller's signal, and continues the invocation if it is suspended for that.
+    /// Stores a signal, and continues the invocation if it is suspended for that.
     pub(super) fn signal(&mut self, name: &str, action: &Action) -> Result<(), Rejection> {
         let id = self.addressee(name, &action.request_id)?;
         let arrived_ms = self.clock_ms;
@@ -69,7 +69,7 @@ impl Edit<'_, '_, '_> {
     }
 
     /// Returns the id of the message with a request id, or for an empty one, of the entity's current or next message.
-    fn addressee(&mut self, name: &str, request_id: &str) -> Result<u64, Rejection> {
+    pub(super) fn addressee(&mut self, name: &str, request_id: &str) -> Result<u64, Rejection> {
         let entity = self.entity(name)?;
         if request_id.is_empty() {
             let next = entity.messages.iter().find(|message| !message.is_timer());

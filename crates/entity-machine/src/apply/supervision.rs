@@ -135,7 +135,7 @@ impl Edit<'_, '_, '_> {
         message.blocks |= failure.blocks;
         error.clone_into(&mut message.error);
         if message.attempts >= failure.max_attempts {
-            return self.park(name, id, error);
+            return self.give_up(name, id, error);
         }
         entity.delay(id, clock_ms.saturating_add(delay_ms));
         Ok(())

@@ -1,9 +1,11 @@
 //! Tests of entity commands and queries. `testing` checks the invariants after each command.
 
+mod children;
 mod invocation;
 mod mailbox;
 mod signals;
 mod supervision;
+mod time;
 
 use types::entity::*;
 
@@ -33,7 +35,7 @@ fn heartbeat(id: u64, stream: u64) -> Body {
         ..Member::default()
     };
     let ticket_key = vec![id as u8].into();
-    EntityChange::Heartbeat(Heartbeat { member, ticket_key }).into()
+    EntityChange::Heartbeat(Heartbeat { member, ticket_key }).at_version(SCHEDULES_VERSION)
 }
 
 fn assign(generation: u64, owner: u64, expired: &[u64]) -> Body {
@@ -69,7 +71,7 @@ fn response(request_id: &str, text: &str) -> Vec<Response> {
     vec![Response {
         request_id: request_id.into(),
         response: text.to_owned().into(),
-        step: None,
+        ..Response::default()
     }]
 }
 
@@ -144,7 +146,7 @@ impl App {
     fn commit_all(&mut self, updates: Vec<Update>) -> Vec<UpdateResult> {
         match self
             .0
-            .execute(EntityChange::Commit(Commit { member: 1, updates }).into())
+            .execute(EntityChange::Commit(Commit { member: 1, updates }).at_version(SCHEDULES_VERSION))
         {
             CommandResult::Entities(result) => decode::<CommitResult>("a result", result).unwrap().results,
             other => panic!("{other:?}"),

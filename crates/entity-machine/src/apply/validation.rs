@@ -3,7 +3,8 @@
 use types::entity::*;
 
 use crate::{
-    Action, ActionKind, Cancel, InvocationUpdate, Member, Response, StepKind, Strategy, Supervision, Update,
+    Action, ActionKind, Cancel, InvocationUpdate, Member, Response, Step, StepKind, Strategy, Supervision,
+    Update,
 };
 
 /// Maximum length of a member's name and of its address, in bytes.
@@ -96,10 +97,18 @@ pub(super) fn update(update: &Update) -> Result<(), String> {
         .map_or(0, |failure| failure.handler_id.len());
     at_most("the length of a request id", handler_id, ENTITY_REQUEST_ID_BYTES)?;
     update.supervision.iter().try_for_each(supervision)?;
-    update
-        .actions
-        .iter()
-        .try_for_each(|effect| action(&update.entity, effect))?;
+    for effect in &update.actions {
+        action(&update.entity, effect)?;
+        let is_for_step = effect.kind() == ActionKind::Cancel;
+        require(!is_for_step, "unknown kind of action")?;
+        let is_foreign_signal = effect.kind() == ActionKind::Signal && !is_own(&update.entity, effect);
+        require(!is_foreign_signal, "a signal must be for the update's own entity")?;
+    }
+    let is_end = update.invocation.iter().any(|update| update.response.is_some());
+    require(
+        !update.continues() || (is_end && !update.delete && update.failure.is_none()),
+        "only an invocation that succeeds and keeps its entity can continue as new",
+    )?;
     let is_post = |effect: &Action| {
         matches!(effect.kind(), ActionKind::Send | ActionKind::Signal)
             && effect.timer.is_empty()
@@ -213,8 +222,28 @@ fn invocation(update: &InvocationUpdate) -> Result<(), String> {
             ENTITY_JOURNAL_STEPS as usize,
         )?;
         step.result.iter().try_for_each(|result| outcome(result))?;
+        step_action(step, update)?;
     }
     update.response.iter().try_for_each(|response| outcome(response))
+}
+
+/// Checks that exactly the new steps that post something have an action, and one of a kind that they can have.
+fn step_action(step: &Step, update: &InvocationUpdate) -> Result<(), String> {
+    let needs_action = step.kind().has_action() && step.number >= update.next_step;
+    let Some(effect) = update.actions.get(&step.number) else {
+        return require(!needs_action, "a step that sends needs an action");
+    };
+    let is_allowed = match effect.kind() {
+        ActionKind::Send => effect.timer.is_empty(),
+        ActionKind::Signal | ActionKind::Cancel => step.kind() == StepKind::Send,
+        _ => false,
+    };
+    require(
+        needs_action && is_allowed && effect.target == step.target,
+        "a step has the wrong action",
+    )?;
+    split(&effect.target)?;
+    action("", effect)
 }
 
 fn is_own(name: &str, action: &Action) -> bool {
@@ -243,10 +272,6 @@ fn action(name: &str, action: &Action) -> Result<(), String> {
     )?;
     match kind {
         ActionKind::Send | ActionKind::Signal => {
-            require(
-                is_own || kind == ActionKind::Send,
-                "a signal must be for the update's own entity",
-            )?;
             // A member may name its own timers' methods like notifications. Others could forge those.
             let own_method = action
                 .method
@@ -259,6 +284,12 @@ fn action(name: &str, action: &Action) -> Result<(), String> {
                 ENTITY_PAYLOAD_BYTES,
             )
         }
+        ActionKind::Continue => at_most(
+            "the size of a payload in bytes",
+            action.payload.len(),
+            ENTITY_PAYLOAD_BYTES,
+        ),
+        ActionKind::Cancel => require(!action.request_id.is_empty(), "the request id must not be empty"),
         ActionKind::CancelTimer => require(!action.timer.is_empty(), "a timer's name must not be empty"),
         _ => {
             require(!is_own, "an entity cannot spawn, watch, stop or resume itself")?;
@@ -280,6 +311,13 @@ impl Update {
     pub(super) fn changes_entity(&self) -> bool {
         (self.state.is_some() || self.keep_active.is_some() || self.delete)
             || (self.failure.is_some() || !self.consumed.is_empty() || self.invocation.is_some())
+    }
+
+    /// Whether its invocation begins again instead of ending.
+    pub(super) fn continues(&self) -> bool {
+        self.actions
+            .iter()
+            .any(|action| action.kind() == ActionKind::Continue)
     }
 
     /// The requests that it answers, or opens an invocation for.

@@ -22,6 +22,7 @@ impl Client {
         if call.request_id.is_empty() {
             let random = RandomState::new();
             call.request_id = format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1));
+            call.generated_id = true;
         }
         let message = v1::CallEntityRequest {
             namespace: service.namespace.clone(),

@@ -11,7 +11,7 @@ use holdfast_api::v1::jobs_client::JobsClient;
 type Stub = JobsClient<PinnedChannel>;
 
 impl Client {
-    /// Enqueues a job for the service's workers, or returns the retained job with the same `token`.
+    /// Enqueues a job for the service's workers, or returns the job with the same `token` from the last 24 hours.
     ///
     /// Idempotent. An empty token is replaced by a random one, so that the client's retries enqueue one job.
     ///
@@ -40,6 +40,7 @@ impl Client {
                 token.to_owned()
             },
             data: data.to_owned(),
+            generated_token: token.is_empty(),
         };
         read!(self, "Jobs.Submit", submit, message)
     }

@@ -3,6 +3,7 @@
 use super::pulse::Pulse;
 use super::wire::{self, Output};
 use crate::client::decode;
+use crate::entity::millis;
 use crate::error::Outcome;
 use crate::steps::Steps;
 use crate::{Effects, Error, ErrorKind, HandlerError, Handlers, Invocation, TypeInfo};
@@ -10,6 +11,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// The process at the other end, with the handlers that it is running.
@@ -62,6 +64,9 @@ impl Program {
         if let Some(line) = origin.unsent_cancel.get() {
             let _ = self.output.send(line.clone()).await;
         }
+        if let Some(now_ms) = origin.steps.virtual_ms() {
+            let _ = self.output.send(Output::Clock { id, now_ms }.line()).await;
+        }
         if origin.is_replaying.load(Ordering::Relaxed) && origin.steps.marked_patches().is_none() {
             let _ = self.output.send(Output::Live { id }.line()).await;
             origin.is_replaying.store(false, Ordering::Relaxed);
@@ -74,10 +79,15 @@ impl Program {
     }
 
     /// Makes the program execute the function of its step `id` once.
-    pub(super) async fn execute(&self, id: u64, key: String) -> Outcome {
+    pub(super) async fn execute(&self, id: u64, key: String, timeout: Duration) -> Outcome {
+        let timeout_ms = millis(timeout);
         let (executed, outcome) = oneshot::channel();
         self.executing.lock().insert(id, executed);
-        if self.output.send(Output::Execute { id, key }.line()).await.is_ok()
+        if self
+            .output
+            .send(Output::Execute { id, key, timeout_ms }.line())
+            .await
+            .is_ok()
             && let Ok(outcome) = outcome.await
         {
             return outcome;
@@ -182,6 +192,8 @@ impl Handlers for ProgramHandlers {
         let patches = steps.marked_patches();
         let line = Output::Invoke {
             patches: patches.as_deref(),
+            times: steps.times(),
+            now_ms: steps.virtual_ms(),
             id,
             entity: &invocation.entity,
             schema: state.as_ref().map_or(0, |state| state.schema),
@@ -198,7 +210,7 @@ impl Handlers for ProgramHandlers {
         .line();
         let (done, result) = oneshot::channel();
         let origin = Arc::new(Origin {
-            steps,
+            steps: steps.clone(),
             invocation,
             is_replaying: AtomicBool::new(patches.is_some()),
             unsent_cancel: OnceLock::new(),
@@ -206,8 +218,11 @@ impl Handlers for ProgramHandlers {
         self.program.running.lock().insert(id, Running { origin, done });
         let _cancel = CancelOnDrop(&self.program, id);
         if self.program.output.send(line).await.is_ok()
-            && let Ok(result) = result.await
+            && let Ok(mut result) = result.await
         {
+            if let Ok(effects) = &mut result {
+                steps.return_outbox(effects);
+            }
             return result;
         }
         // The bridge is ending. That is no failure of the handler, and must not be committed as one.

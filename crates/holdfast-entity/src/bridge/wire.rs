@@ -2,7 +2,7 @@
 
 use crate::error::with_class;
 use crate::steps::RunOptions;
-use crate::{Effects, Error, ErrorKind, HandlerError, TypeInfo, v1};
+use crate::{Effects, Error, ErrorKind, HandlerError, Schedule, TypeInfo, schedule, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -32,8 +32,10 @@ pub enum Op {
     Executed,
     /// [`Step`].
     Sleep,
-    /// [`Step`]: returns the value of the signal `name`.
+    /// [`Step`]: returns the value of the signal `name`, or the result of the `child` with that request ID.
     Wait,
+    /// [`Post`]: a signal or a cancellation, or the start of a child, which returns its request ID.
+    Post,
     /// Ends the [`Op::Wait`] with this ID, so that it takes no signal. It has no reply.
     Abandon,
     /// [`Note`], with the ID of an [`Output::Invoke`]. It has no reply.
@@ -144,6 +146,8 @@ pub struct Call {
     pub timeout_ms: Option<u64>,
     /// For a handler's call, the ID of its invocation and the number of its earlier calls.
     pub parent: Option<(u64, u32)>,
+    /// For a handler's call, another application than its own.
+    pub application: Option<String>,
 }
 
 impl From<Call> for v1::EntityCall {
@@ -159,6 +163,7 @@ impl From<Call> for v1::EntityCall {
             traceparent: call.traceparent,
             tracestate: call.tracestate,
             step: None,
+            generated_id: false,
             signaled_request_id: call.signaled_request_id,
         }
     }
@@ -173,8 +178,18 @@ pub struct Step {
     /// Tells a `run` from others with its name.
     pub arguments: String,
     pub time_ms: u64,
+    pub child: bool,
     attempts: Option<u32>,
     timeout_ms: Option<u64>,
+    concurrency: Option<u32>,
+    times_itself: bool,
+}
+
+#[derive(Deserialize)]
+pub struct Post {
+    /// The ID of the handler's invocation.
+    pub parent: u64,
+    pub action: Action,
 }
 
 impl Step {
@@ -182,6 +197,8 @@ impl Step {
         RunOptions {
             attempts: self.attempts,
             timeout: self.timeout_ms.map(Duration::from_millis),
+            concurrency: self.concurrency,
+            times_itself: self.times_itself,
         }
     }
 }
@@ -195,6 +212,10 @@ pub struct Note {
     pub deprecated: bool,
     pub progress: Option<String>,
     pub allow_cancel: bool,
+    /// Messages for the outbox.
+    pub messages: Vec<Action>,
+    /// The key and the time of a new reading of the clock.
+    pub now: Option<(String, u64)>,
 }
 
 #[derive(Deserialize)]
@@ -218,7 +239,7 @@ pub struct Done {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Action {
+pub struct Action {
     kind: i32,
     target: String,
     method: String,
@@ -226,6 +247,27 @@ struct Action {
     delay_ms: u64,
     timer: String,
     supervision: Option<Policy>,
+    request_id: String,
+    /// With this, `timer` names the schedule to set.
+    schedule: Option<Schedule>,
+    /// With this, `timer` names the schedule to cancel.
+    cancels_schedule: bool,
+}
+
+impl From<Action> for v1::EntityAction {
+    fn from(action: Action) -> v1::EntityAction {
+        v1::EntityAction {
+            kind: action.kind,
+            target: action.target,
+            method: action.method,
+            payload: action.payload.into_bytes(),
+            delay_ms: action.delay_ms,
+            timer: action.timer,
+            supervision: action.supervision.map(Into::into),
+            request_id: action.request_id,
+            ..Default::default()
+        }
+    }
 }
 
 impl Done {
@@ -249,22 +291,23 @@ impl Done {
                 _ => HandlerError::Failed(message),
             });
         }
-        let actions = self.actions.into_iter().map(|action| v1::EntityAction {
-            kind: action.kind,
-            target: action.target,
-            method: action.method,
-            payload: action.payload.into_bytes(),
-            delay_ms: action.delay_ms,
-            timer: action.timer,
-            supervision: action.supervision.map(Into::into),
-            ..Default::default()
-        });
+        let mut actions = Vec::with_capacity(self.actions.len());
+        for mut action in self.actions {
+            match action.schedule.take() {
+                Some(schedule) => {
+                    let set = schedule.set(&action.timer, &action.method, action.payload.as_bytes());
+                    actions.push(set.map_err(|error| HandlerError::Invalid(error.message))?);
+                }
+                None if action.cancels_schedule => actions.extend(schedule::cancel(&action.timer)),
+                None => actions.push(action.into()),
+            }
+        }
         Ok(Effects {
             response: self.response.into_bytes(),
             state: self.state.map(String::into_bytes),
             delete: self.delete,
             keep_active: self.keep_active,
-            actions: actions.collect(),
+            actions,
         })
     }
 }
@@ -315,11 +358,19 @@ pub enum Output<'a> {
         /// Until [`Output::Live`], the only patches whose new branch it may take.
         #[serde(skip_serializing_if = "Option::is_none")]
         patches: Option<&'a [String]>,
+        /// The recorded readings of the clock, by their keys.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        times: BTreeMap<String, u64>,
+        /// The time on a test kit's clock.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        now_ms: Option<u64>,
     },
     /// The invocation `id` has asked for all of its recorded steps.
     Live { id: u64 },
+    /// The test kit's clock has moved during a step of the invocation `id`.
+    Clock { id: u64, now_ms: u64 },
     /// Runs the function of the step `id`, which has this idempotency key. The program responds with [`Op::Executed`].
-    Execute { id: u64, key: String },
+    Execute { id: u64, key: String, timeout_ms: u64 },
     /// The program responds with [`Op::Pong`] once its handlers have reacted to all earlier lines.
     Ping { id: u64 },
     /// The invocation's result is no longer needed. That is `quiet` unless it has timed out.

@@ -5,8 +5,10 @@ use super::table::Call;
 use crate::error::{Outcome, to_response};
 use crate::limits::{ENTITY_ACTIONS, ENTITY_PAYLOAD_BYTES, ENTITY_STATE_BYTES, ENTITY_UPDATE_HANDLERS};
 use crate::request::remember;
-use crate::router::check_size;
-use crate::{ACTIVATE, EXPIRE, Effects, Error, ErrorKind, FAILED, HandlerError, TERMINATED, TypeInfo, v1};
+use crate::router::{check_data_size, check_payload, check_size};
+use crate::{
+    ACTIVATE, EXPIRE, Effects, Error, ErrorKind, FAILED, HandlerError, TERMINATED, TypeInfo, schedule, v1,
+};
 use prost::Message;
 use std::borrow::Cow;
 
@@ -117,8 +119,8 @@ fn max_actions(info: &TypeInfo) -> usize {
 
 /// Checks the limits that keep a commit within its size. The controllers check the others.
 pub(super) fn check_effects(effects: &Effects, info: &TypeInfo) -> Result<(), String> {
-    check_size("the response", effects.response.len(), ENTITY_PAYLOAD_BYTES)?;
-    check_size(
+    check_data_size("the response", effects.response.len(), ENTITY_PAYLOAD_BYTES)?;
+    check_data_size(
         "the state",
         effects.state.as_ref().map_or(0, Vec::len),
         ENTITY_STATE_BYTES,
@@ -134,6 +136,7 @@ pub(super) fn check_effects(effects: &Effects, info: &TypeInfo) -> Result<(), St
     if effects
         .actions
         .iter()
+        .filter(|action| !schedule::is_own(action))
         .any(|action| action.method.starts_with('$') || action.timer.starts_with('$'))
     {
         return Err("names of methods and timers that start with $ are reserved".to_owned());
@@ -143,15 +146,8 @@ pub(super) fn check_effects(effects: &Effects, info: &TypeInfo) -> Result<(), St
 
 /// A message succeeds whatever its handler returns, but only a result within the limit can be kept.
 fn check_result(response: Vec<u8>) -> Outcome {
-    let checked = check_size(
-        "the handler has succeeded, but its response",
-        response.len(),
-        ENTITY_PAYLOAD_BYTES,
-    );
-    checked.map_or_else(
-        |text| Err(Error::new(ErrorKind::Invalid, text)),
-        |()| Ok(response),
-    )
+    check_payload("the handler has succeeded, but its response", response.len())?;
+    Ok(response)
 }
 
 /// Converts a handler's error for its caller, with a bounded length.

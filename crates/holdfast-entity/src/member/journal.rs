@@ -15,7 +15,10 @@
 
 mod calls;
 mod driver;
+mod posts;
+mod runs;
 mod signals;
+mod state;
 
 pub(super) use driver::{Interruption, Origin, Progress};
 
@@ -26,22 +29,20 @@ use crate::keys::Keys;
 use crate::limits::{ENTITY_CONCURRENT_CALLS, retry_delay_ms};
 use crate::replay::{REPLAY_TIMEOUT, Replay};
 use crate::request::{commit_error, first_response};
-use crate::steps::{RunOptions, ended, execute};
+use crate::steps::{Post, ended};
 use crate::v1::{self, JournalStepKind as Kind, UpdateStatus};
 use crate::{Error, ErrorKind, Invocation};
-use driver::State;
 use parking_lot::Mutex;
 use prost::Message;
+use state::State;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The longest sleep for which a handler stays in memory.
 const SHORT_SLEEP: Duration = Duration::from_secs(1);
-/// Longer timeouts of a step are shortened to this, so that a deadline cannot overflow.
-const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The delay before a result is committed again.
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The request ID of an update that records a result.
@@ -58,7 +59,7 @@ pub(crate) struct Journal {
     /// See [`Job::is_keyed`].
     is_keyed: bool,
     /// See [`crate::Handlers::blocks_when_parked`].
-    blocks_when_parked: Option<bool>,
+    blocks_when_parked: bool,
     keys: OnceLock<Keys>,
     /// Whether a failure of the handler may lead to another run for the same request.
     is_retried: bool,
@@ -77,7 +78,8 @@ struct Begun<'a> {
     step: v1::JournalStep,
     /// Whether this run has recorded it.
     is_new: bool,
-    _permit: Option<SemaphorePermit<'a>>,
+    _call_permit: Option<SemaphorePermit<'a>>,
+    _run_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Counts a step as working, or as only waiting, until it is dropped.
@@ -93,12 +95,13 @@ impl Drop for Activity<'_> {
     }
 }
 
-/// Counts an effect as running until it is dropped.
-struct Executing<'a>(&'a Journal);
+/// Counts an effect as running or as throttled until it is dropped. That time does not count towards the handler's timeout.
+struct Counted<'a>(&'a Journal, fn(&mut State) -> &mut usize);
 
-impl Drop for Executing<'_> {
+impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().executing -= 1;
+        self.0.renew_from(Instant::now());
+        *self.1(&mut self.0.state.lock()) -= 1;
         self.0.changed.notify_waiters();
     }
 }
@@ -115,7 +118,7 @@ impl Journal {
         Arc::new(Journal {
             is_recorded: true,
             is_keyed: job.is_keyed(),
-            blocks_when_parked: runtime.handlers.blocks_when_parked(kind),
+            blocks_when_parked: runtime.handlers.blocks_when_parked(kind).unwrap_or(true),
             is_durable,
             is_retried: is_durable || !job.is_call() || job.is_retried_by_caller(),
             state: Mutex::new(State::new(running)),
@@ -137,7 +140,7 @@ impl Journal {
             is_recorded: false,
             is_durable: false,
             is_keyed: false,
-            blocks_when_parked: None,
+            blocks_when_parked: true,
             keys: OnceLock::new(),
             is_retried: false,
             started: Instant::now(),
@@ -154,7 +157,7 @@ impl Journal {
         self.keys.get_or_init(|| Keys::new(invocation));
     }
 
-    fn keys(&self) -> &Keys {
+    pub(crate) fn keys(&self) -> &Keys {
         self.keys
             .get()
             .expect("a handler that records steps is identified")
@@ -167,7 +170,17 @@ impl Journal {
 
     /// Returns when the handler times out.
     pub(super) fn deadline(&self) -> Instant {
-        self.state.lock().renewed_at.unwrap_or(self.started) + self.runtime.handler_timeout
+        let state = self.state.lock();
+        let start = match state.executing + state.throttled {
+            0 => state.renewed_at.unwrap_or(self.started),
+            _ => Instant::now(),
+        };
+        start + self.runtime.handler_timeout
+    }
+
+    fn count(&self, counter: fn(&mut State) -> &mut usize) -> Counted<'_> {
+        *counter(&mut self.state.lock()) += 1;
+        Counted(self, counter)
     }
 
     /// Restarts the handler's timeout. The calls of a handler that is not durable do not.
@@ -242,50 +255,6 @@ impl Journal {
             () = self.closed.cancelled() => Err(ended()),
             result = perform => result,
         }
-    }
-
-    /// Performs an effect outside Holdfast, unless its result is recorded. `action` gets its idempotency key.
-    pub(crate) async fn run<F: Future<Output = Outcome>>(
-        &self,
-        mut asked: v1::JournalStep,
-        options: RunOptions,
-        mut action: impl FnMut(String) -> F,
-    ) -> Outcome {
-        let limit = options
-            .timeout
-            .unwrap_or(self.runtime.handler_timeout)
-            .min(MAX_STEP_TIMEOUT);
-        if let Some(keys) = self.keys.get() {
-            let compares_arguments = self.is_durable || self.state.lock().replay.has_rules();
-            asked.request_id = keys.for_effect(&asked, compares_arguments);
-        }
-        let run = async {
-            let mut tries = 0;
-            loop {
-                let mut begun = self.begin(self.next_try(&asked, tries, options.attempts)).await?;
-                if !begun.step.request_id.is_empty() {
-                    asked.request_id.clone_from(&begun.step.request_id);
-                }
-                let outcome = match begun.step.result.take() {
-                    Some(result) => from_response(result),
-                    None => {
-                        let _working = self.activity(None);
-                        let _unfinished = self.runtime.effects.begin(Instant::now() + limit).await;
-                        self.state.lock().executing += 1;
-                        let _executing = Executing(self);
-                        // Its timeout comes before the handler's, so that the handler can catch it.
-                        self.renew_from(Instant::now() + limit);
-                        let outcome = execute(action(asked.request_id.clone()), limit).await;
-                        self.record(begun.step.number, outcome).await.ok_or_else(ended)?
-                    }
-                };
-                if let Some(outcome) = self.settle(begun, outcome, tries).await {
-                    return outcome;
-                }
-                tries += 1;
-            }
-        };
-        self.perform(run).await
     }
 
     pub(crate) async fn sleep(&self, asked: v1::JournalStep) -> Result<(), Error> {
@@ -373,31 +342,49 @@ impl Journal {
                 return Ok(Begun {
                     step,
                     is_new,
-                    _permit: None,
+                    _call_permit: None,
+                    _run_permit: None,
                 });
             }
+            Some(step) if asked.concurrency > 0 => v1::JournalStep {
+                concurrency: asked.concurrency,
+                delay_ms: asked.delay_ms,
+                ..step
+            },
             Some(step) => step,
             None => {
                 self.await_replay(&asked).await;
                 asked
             }
         };
+        if step.concurrency > 0 {
+            return self.begin_with_permit(step, is_new).await;
+        }
         let permit = if step.kind() == Kind::JournalCall {
             self.calls.acquire().await.ok()
         } else {
             None
         };
         Ok(Begun {
-            step: self.submit(step, is_new).await?,
+            step: self.submit(step, is_new, None).await?,
             is_new,
-            _permit: permit,
+            _call_permit: permit,
+            _run_permit: None,
         })
     }
 
     /// Commits a step, and returns it with the result that the controllers have given it, if any.
-    async fn submit(&self, step: v1::JournalStep, is_new: bool) -> Result<v1::JournalStep, Error> {
+    async fn submit(
+        &self,
+        step: v1::JournalStep,
+        is_new: bool,
+        action: Option<v1::EntityAction>,
+    ) -> Result<v1::JournalStep, Error> {
         let _working = self.activity(None);
-        let committed = self.state.lock().queue(step, is_new)?;
+        if is_new && Post::sends_outbox(step.kind()) && self.has_children() {
+            self.state.lock().send_outbox()?;
+        }
+        let committed = self.state.lock().queue(step, is_new, action)?;
         self.work.notify_one();
         // Without an answer the handler is about to be dropped, and must not see an error.
         let Ok(step) = committed.await else {
@@ -426,6 +413,7 @@ impl Journal {
                 request_id: RESULT_ID.to_owned(),
                 response: to_response(outcome.clone()).encode_to_vec(),
                 step: Some(link),
+                chosen: false,
             }],
             ..Default::default()
         };

@@ -27,6 +27,8 @@ pub(super) struct View {
     pub(super) options: v1::EntityOptions,
     pub(super) handovers: Vec<v1::Handover>,
     pub(super) other_methods: Vec<String>,
+    /// See `MemberStatus.children`.
+    pub(super) has_children: bool,
     ticket_key: Vec<u8>,
     clock_ms: u64,
     received_at: Instant,
@@ -50,6 +52,7 @@ impl View {
             application,
             handovers: status.handovers,
             other_methods: status.other_methods,
+            has_children: status.children,
             ticket_key: status.ticket_key,
             clock_ms: status.clock_ms,
             received_at: Instant::now(),

@@ -181,6 +181,7 @@ impl Server {
             call.request_id = shared.router.new_request_id();
             is_new = true;
         }
+        call.generated_id |= is_new;
         drop(view);
         if call.kind != i32::from(EntityCallKind::CallDurable) {
             call.step = None;

@@ -4,6 +4,7 @@
 //! performs none of them, and has begun no other for a moment.
 
 use crate::error::Outcome;
+use crate::steps::Post;
 use crate::{Error, ErrorKind, limits};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub struct Task {
     pub is_message: bool,
     pub is_read_only: bool,
     pub progress: Vec<u8>,
+    pub outbox: Vec<Post>,
     /// Whether its next step is cancelled, and whether it ever was asked to end.
     pub is_cancelling: bool,
     pub was_cancelled: bool,
@@ -127,6 +129,15 @@ impl Clock {
             .iter()
             .find(|(_, task)| task.entity == entity && !task.is_read_only);
         found.map(|(id, task)| (*id, task))
+    }
+
+    /// Like [`Clock::cancel`]. Returns whether the request is running.
+    pub fn cancel_request(&mut self, entity: &str, request_id: &str) -> bool {
+        let running = self
+            .task_of(entity)
+            .filter(|(_, task)| task.request_id == request_id);
+        let id = running.map(|(id, _)| id);
+        id.inspect(|id| self.cancel(*id)).is_some()
     }
 
     /// Ends a task's sleeps and waits and cancels its callees, or else its next step.

@@ -3,7 +3,7 @@
 use super::clock::{Clock, Timer, TimerKey};
 use crate::entity::millis;
 use crate::v1::{self, EntityActionKind as Action, SupervisionStrategy as Strategy};
-use crate::{EXPIRE, Effects, Error, ErrorKind, FAILED, TERMINATED, TypeInfo, limits};
+use crate::{EXPIRE, Effects, Error, ErrorKind, FAILED, TERMINATED, TypeInfo, limits, schedule};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
@@ -219,10 +219,34 @@ impl Records {
         true
     }
 
-    /// Moves the clock to the first thing that is due by `end_ms`, or that a sleep lets pass. If there is none, moves it to `end_ms`.
-    pub fn next_event(&mut self, end_ms: u64) -> Option<Event> {
+    /// Sends what handlers have queued since they began to sleep or wait.
+    pub fn send_outboxes(&mut self) -> &mut Records {
+        let Clock { tasks, timers, .. } = &mut self.clock;
+        let mut messages = Vec::new();
+        for timer in timers.values() {
+            if let Some(task) = tasks.get_mut(&timer.task) {
+                messages.extend(
+                    task.outbox
+                        .drain(..)
+                        .map(|post| (task.entity.clone(), post.action)),
+                );
+            }
+        }
+        for (sender, action) in messages {
+            self.apply(&sender, action);
+        }
+        self
+    }
+
+    /// Takes the first message that can be delivered now, with its entity's turn.
+    pub fn take_due_message(&mut self) -> Option<(Message, OwnedMutexGuard<()>)> {
+        let (key, turn) = self.first_deliverable(self.clock.now_ms)?;
+        Some((self.messages.remove(&key)?, turn))
+    }
+
+    fn first_deliverable(&mut self, end_ms: u64) -> Option<((u64, u64), OwnedMutexGuard<()>)> {
         let mut due = self.messages.range(..=(end_ms, u64::MAX));
-        let message = due.find_map(|(key, message)| {
+        due.find_map(|(key, message)| {
             let record = self.entities.entry(message.entity.clone()).or_default();
             let turn = record
                 .turn
@@ -231,7 +255,12 @@ impl Records {
                 .ok()
                 .filter(|_| record.stopped.is_none())?;
             Some((*key, turn))
-        });
+        })
+    }
+
+    /// Moves the clock to the first thing that is due by `end_ms`, or that a sleep lets pass. If there is none, moves it to `end_ms`.
+    pub fn next_event(&mut self, end_ms: u64) -> Option<Event> {
+        let message = self.first_deliverable(end_ms);
         let clock = &mut self.clock;
         let timer = clock
             .timers
@@ -296,8 +325,9 @@ impl Records {
             let parent = self.entry(target).parent.as_ref();
             let is_child = spawned.contains(target) || parent.is_some_and(|(parent, _)| parent == entity);
             match action.kind() {
+                Action::ActionSend if schedule::is_own(action) => {}
                 Action::ActionSend => limits::check_identifier("a method", &action.method)?,
-                Action::ActionCancelTimer => {}
+                Action::ActionCancelTimer | Action::ActionContinue => {}
                 _ if target == entity => return Err("an entity cannot supervise or watch itself".to_owned()),
                 Action::ActionStop | Action::ActionResume if !is_child => {
                     return Err(format!("{target} is not a child of {entity}"));
@@ -309,7 +339,7 @@ impl Records {
         Ok(())
     }
 
-    fn apply(&mut self, entity: &str, action: v1::EntityAction) {
+    pub fn apply(&mut self, entity: &str, action: v1::EntityAction) {
         let target = if action.target.is_empty() {
             entity
         } else {
@@ -324,7 +354,7 @@ impl Records {
                     payload: action.payload,
                     sender: entity.to_owned(),
                     timer: action.timer,
-                    ..Message::default()
+                    request_id: action.request_id,
                 };
                 self.send(message, action.delay_ms);
             }
@@ -341,8 +371,8 @@ impl Records {
             Action::ActionUnwatch => drop(record.watchers.remove(entity)),
             Action::ActionStop => self.stop(target, "stopped by its parent"),
             Action::ActionResume => self.resume(target),
-            // Only callers send signals.
-            Action::ActionSignal => {}
+            // Steps perform the first two, and the handler's own task continues.
+            Action::ActionSignal | Action::ActionCancel | Action::ActionContinue => {}
         }
     }
 

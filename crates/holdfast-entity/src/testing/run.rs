@@ -6,12 +6,13 @@ use crate::error::{Outcome, to_response};
 use crate::keys::Keys;
 use crate::rehearsal::rehearse;
 use crate::replay::marker;
-use crate::steps::{RunOptions, ended, execute, step_of};
+use crate::steps::{Post, RunOptions, ended, execute, step_of};
 use crate::v1::{self, JournalStepKind as Kind};
 use crate::{Error, ErrorKind, Invocation, check_call, limits};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -21,19 +22,19 @@ const STEP_TRIES: u32 = 5;
 const REHEARSED_STEPS: usize = 64;
 
 pub(crate) struct Run {
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     task: u64,
-    invocation: Invocation,
+    pub(super) invocation: Invocation,
     is_durable: bool,
-    keys: Keys,
-    journal: Mutex<Journal>,
+    pub(super) keys: Keys,
+    pub(super) journal: Mutex<Journal>,
     diverged: Notify,
     pub(super) closed: CancellationToken,
 }
 
 #[derive(Default)]
-struct Journal {
-    steps: Vec<v1::JournalStep>,
+pub(super) struct Journal {
+    pub steps: Vec<v1::JournalStep>,
     /// The steps that have ended since the last one began.
     returned: Vec<u32>,
     has_seen_error: bool,
@@ -41,7 +42,7 @@ struct Journal {
 }
 
 impl Journal {
-    fn push(&mut self, step: v1::JournalStep) -> u32 {
+    pub fn push(&mut self, step: v1::JournalStep) -> u32 {
         let number = self.steps.len() as u32;
         let follows = std::mem::take(&mut self.returned);
         self.steps.push(v1::JournalStep {
@@ -52,10 +53,17 @@ impl Journal {
         });
         number
     }
+
+    /// Notes that the handler gets the outcome of a step.
+    pub fn end(&mut self, number: u32, outcome: &Outcome) {
+        self.steps[number as usize].result = Some(to_response(outcome.clone()));
+        self.returned.push(number);
+        self.has_seen_error |= outcome.is_err();
+    }
 }
 
 /// Counts a step in one of its task's counters until it is dropped.
-struct Open<'a>(&'a Run, fn(&mut Task) -> &mut usize);
+pub(super) struct Open<'a>(&'a Run, fn(&mut Task) -> &mut usize);
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
@@ -94,28 +102,36 @@ impl Run {
         self.journal.lock().mismatch.clone().unwrap_or_default()
     }
 
-    fn touch(&self, change: impl FnOnce(&mut Task)) {
+    pub(super) fn touch(&self, change: impl FnOnce(&mut Task)) {
         self.store
             .change(|records| records.clock.touch(self.task, change));
     }
 
-    fn open(&self, counter: fn(&mut Task) -> &mut usize) -> Open<'_> {
+    pub(super) fn open(&self, counter: fn(&mut Task) -> &mut usize) -> Open<'_> {
         self.touch(|task| *counter(task) += 1);
         Open(self, counter)
     }
 
     /// Records a step around `perform`, which does not run if the step is cancelled.
-    async fn step(&self, asked: v1::JournalStep, perform: impl Future<Output = Outcome>) -> Outcome {
+    pub(super) async fn step(
+        &self,
+        asked: v1::JournalStep,
+        perform: impl Future<Output = Outcome>,
+    ) -> Outcome {
         let is_timed = matches!(asked.kind(), Kind::JournalSleep | Kind::JournalWait);
         let step = async {
             let working = self.open(|task| &mut task.working);
+            if Post::sends_outbox(asked.kind()) {
+                self.send_outbox()?;
+            }
+            let is_signal = asked.kind() == Kind::JournalSend;
             // A sleep without any delay would count as ended.
             let number = self.journal.lock().push(v1::JournalStep { delay_ms: 1, ..asked });
             // A cluster repeats any other handler only after a crash.
             if self.is_durable || is_timed {
                 self.rehearse().await;
             }
-            let is_cancellable = is_timed || !self.journal.lock().has_seen_error;
+            let is_cancellable = is_timed || !(is_signal || self.journal.lock().has_seen_error);
             let mut is_cancelled = false;
             self.touch(|task| is_cancelled = is_cancellable && std::mem::take(&mut task.is_cancelling));
             drop(working);
@@ -124,10 +140,7 @@ impl Run {
             } else {
                 perform.await
             };
-            let mut journal = self.journal.lock();
-            journal.steps[number as usize].result = Some(to_response(outcome.clone()));
-            journal.returned.push(number);
-            journal.has_seen_error |= outcome.is_err();
+            self.journal.lock().end(number, &outcome);
             outcome
         };
         self.closed
@@ -137,7 +150,7 @@ impl Run {
     }
 
     /// Does not return if the handler would take another course when it is repeated.
-    async fn rehearse(&self) {
+    pub(super) async fn rehearse(&self) {
         let count = self.journal.lock().steps.len();
         if !self.store.records.lock().replays || (count > REHEARSED_STEPS && !count.is_power_of_two()) {
             return;
@@ -193,14 +206,21 @@ impl Run {
         &self,
         asked: v1::JournalStep,
         options: RunOptions,
-        mut action: impl FnMut(String) -> F,
+        mut action: impl FnMut(String, Duration) -> F,
     ) -> Outcome {
         let key = self.keys.for_effect(&asked, true);
         let limit = options.timeout.unwrap_or(super::MESSAGE_TIMEOUT);
+        let name = asked.method.clone();
         let perform = async {
             let _working = self.open(|task| &mut task.working);
-            self.retry(options.attempts, || execute(action(key.clone()), limit))
-                .await
+            let _permit = match options.concurrency {
+                Some(concurrency) => Some(self.store.permits.acquire(&name, concurrency).await),
+                None => None,
+            };
+            self.retry(options.attempts, || {
+                execute(action(key.clone(), limit), limit, options)
+            })
+            .await
         };
         self.step(asked, perform).await
     }
@@ -241,6 +261,27 @@ impl Run {
         {
             journal.push(step);
         }
+    }
+
+    /// The time on the kit's clock, in milliseconds since the Unix epoch.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.store
+            .started_ms
+            .saturating_add(self.store.records.lock().clock.now_ms)
+    }
+
+    pub(crate) fn observe(&self, reading: v1::JournalStep) {
+        self.journal.lock().push(reading);
+    }
+
+    /// The kit has one application, whose entities also stand for those of others.
+    pub(crate) async fn call_application(&self, asked: v1::JournalStep, mut call: v1::EntityCall) -> Outcome {
+        call.request_id = self.keys.for_post(&asked);
+        let perform = async {
+            let _waiting = self.open(|task| &mut task.waiting);
+            self.store.call(call, self.invocation.deadline).boxed().await
+        };
+        self.step(asked, perform).await
     }
 
     pub(crate) fn set_progress(&self, progress: Vec<u8>) {

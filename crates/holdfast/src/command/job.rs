@@ -38,7 +38,7 @@ Examples:
         service: ServiceName,
         /// Input for the worker, up to 4 KiB; `-` reads it from standard input
         data: String,
-        /// Idempotency token: submitting it again returns the same job [default: random]
+        /// Idempotency token: submitting it again within 24 hours of the job's end returns the same job [default: random]
         #[arg(long)]
         token: Option<String>,
     },
@@ -67,7 +67,8 @@ Examples:
   holdfast job work resize -- ./resize.sh    the job's input goes to stdin; stdout is its result
 
 As a service's command, the worker identifies its instance by HOLDFAST_INSTANCE, so that scaling down removes idle
-instances first. The program gets the job's ID in HOLDFAST_JOB. SIGTERM lets the current job finish.")]
+instances first. The program gets the job's ID in HOLDFAST_JOB. SIGTERM lets the current job finish. If
+it ends the program too, or the worker is then killed, the job runs again without using up an attempt.")]
     Work(work::Args),
 }
 
@@ -97,8 +98,7 @@ pub async fn run(session: Session, args: Args) -> Result {
                 "-" => from_input()?,
                 _ => data,
             };
-            // A token makes the client's own retries idempotent.
-            let token = token.unwrap_or_else(|| format!("{:016x}", env::Env::production().rng.next_u64()));
+            let token = token.unwrap_or_default();
             let job = session.call(cluster.submit_job(&service, &token, &data)).await;
             let job = job.map_err(|error| missing(error, services))?;
             output.done(&job, format!("job {} submitted", job.id))

@@ -4,17 +4,29 @@ use node::{KeySpace, ServerError};
 use proto::v1;
 use service_machine::command::{CancelJob, ClaimJob, ReportJob, SubmitJob};
 use service_machine::{Change, Family};
-use types::limits::JOB_CLAIMS;
+use types::ClusterVersion;
+use types::limits::{JOB_CHOSEN_RETENTION_MS, JOB_CLAIMS, JOB_GENERATED_RETENTION_MS};
 use types::stored_text::reword;
 
 use super::{Service, allocated, refused, view};
 use crate::service_name;
 use machine::outcome::RefusalKind;
 
+/// The first version at which all controllers know the retention of a token, and a worker that is stopping.
+const REMEMBERS_JOBS: ClusterVersion = ClusterVersion(16);
+
 /// See `Jobs.Submit`.
 pub(super) async fn submit(service: &Service, request: v1::SubmitJobRequest) -> Result<v1::Job, ServerError> {
     let space = service.space(&request.namespace, &request.name).await?;
+    let retention_ms = if service.core.map().version() < REMEMBERS_JOBS {
+        0
+    } else if request.generated_token {
+        JOB_GENERATED_RETENTION_MS
+    } else {
+        JOB_CHOSEN_RETENTION_MS
+    };
     let submit = SubmitJob {
+        retention_ms,
         token: request.token,
         data: request.data,
     };
@@ -57,6 +69,7 @@ pub(super) async fn tell(service: &Service, request: v1::TellJobRequest) -> Resu
         ttl_ms: request.ttl_ms,
         result: request.result,
         text: request.text,
+        is_stopping: request.stopping && service.core.map().version() >= REMEMBERS_JOBS,
     };
     service.write(&space, Change::ReportJob(report)).await?;
     find(service, &space, request.job)
@@ -81,7 +94,10 @@ pub(super) async fn get(service: &Service, request: v1::JobRequest) -> Result<v1
 }
 
 async fn find(service: &Service, space: &KeySpace, job: u64) -> Result<v1::Job, ServerError> {
-    let found = view::read_record(&service.core, space, Family::Job.key(job)).await?;
+    let found = match view::read_record(&service.core, space, Family::Job.key(job)).await? {
+        Some(found) => Some(found),
+        None => view::read_record(&service.core, space, Family::RememberedJob.key(job)).await?,
+    };
     found.map(reword_job).ok_or_else(|| {
         let (_, name) = service_name(space);
         let text = format!("service {name} has no job {job}; it may have been garbage-collected");

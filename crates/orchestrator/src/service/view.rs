@@ -16,7 +16,7 @@ use node::{Core, KeySpace, ServerError};
 use prost::Message;
 use proto::v1;
 use service_machine::guard::GUARD;
-use service_machine::record::{LOAD, SERVICE};
+use service_machine::record::{CURRENT, LOAD, SERVICE};
 use service_machine::{Family, Group, ReasonKind, ServiceRecords};
 use tonic::Status;
 use types::stored_text::reword;
@@ -35,8 +35,7 @@ use crate::service_name;
 
 /// Services read concurrently for a list.
 pub(super) const LIST_CONCURRENCY: usize = 32;
-/// As both key and range end, selects all keys.
-const ALL_KEYS: &[u8] = b"\0";
+const CURRENT_KEYS: (Bytes, Bytes) = (Bytes::from_static(CURRENT.0), Bytes::from_static(CURRENT.1));
 
 /// Up to this many records are converted on the runtime's thread, which also serves Raft and the hosts.
 const INLINE_RECORDS: usize = 2048;
@@ -176,8 +175,7 @@ pub(crate) fn now_ms(core: &Core, space: &KeySpace) -> u64 {
 
 /// Reads a service's records at one revision, in the state machine's types, without the load.
 pub(crate) async fn read_records(core: &Core, space: &KeySpace) -> Result<ServiceRecords, ServerError> {
-    let all = (Bytes::from_static(ALL_KEYS), Bytes::from_static(ALL_KEYS));
-    let (_, kvs) = read(core, space, all).await?;
+    let (_, kvs) = read(core, space, CURRENT_KEYS).await?;
     let space = space.clone();
     convert(core, kvs.len(), move || decode_records(&space, kvs)).await
 }
@@ -225,12 +223,7 @@ fn empty_view(core: &Core, space: &KeySpace) -> v1::ServiceView {
 
 /// Reads the full view of a service at one revision.
 pub(super) async fn read_view(core: &Core, space: &KeySpace) -> Result<v1::ServiceView, ServerError> {
-    let (revision, kvs) = read(
-        core,
-        space,
-        (Bytes::from_static(ALL_KEYS), Bytes::from_static(ALL_KEYS)),
-    )
-    .await?;
+    let (revision, kvs) = read(core, space, CURRENT_KEYS).await?;
     let empty = v1::ServiceView {
         revision,
         ..empty_view(core, space)

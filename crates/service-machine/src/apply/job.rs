@@ -2,14 +2,24 @@
 //!
 //! Do not reword the failure text in `claim_job`: job records store it (see [`mod@machine::apply`]).
 
+use prost::Message;
 use types::limits;
 
 use super::{Edit, allocated, check_size, require_found, truncate_text};
 use crate::command::{CancelJob, ClaimJob, ReportJob, SubmitJob};
-use crate::record::{Token, token};
+use crate::record::{Token, job_expiry, remembered_token, token};
 use crate::{Family, Job, JobState, read};
 use machine::apply::{CommandError, refusal};
 use machine::outcome::{CommandResult, RefusalKind};
+
+/// What the keys and headers of a remembered job's three records count, in bytes.
+const REMEMBERED_OVERHEAD_BYTES: usize = 256;
+/// Number of remembered jobs that a submission deletes. Deleting more than it adds keeps up with any rate.
+const FORGOTTEN_PER_SUBMISSION: usize = 4;
+
+fn remembered_size(job: &Job) -> u64 {
+    (job.encoded_len() + job.token.len() + REMEMBERED_OVERHEAD_BYTES) as u64
+}
 
 impl Edit<'_, '_> {
     pub(super) fn submit_job(&mut self, request: &SubmitJob) -> Result<CommandResult, CommandError> {
@@ -28,6 +38,14 @@ impl Edit<'_, '_> {
             );
             return Err(refusal(RefusalKind::LimitReached, text).into());
         }
+        let has_forgotten = self.forget_expired_jobs()?;
+        if is_named && !has_forgotten && self.service.jobs.remembered_bytes >= limits::JOBS_REMEMBERED_BYTES {
+            let text = format!(
+                "the finished jobs that are remembered for their tokens have reached the limit of {} bytes; retry later",
+                limits::JOBS_REMEMBERED_BYTES
+            );
+            return Err(refusal(RefusalKind::LimitReached, text).into());
+        }
         self.service.jobs.open += 1;
         self.service.last.job += 1;
         let id = self.service.last.job;
@@ -38,6 +56,7 @@ impl Edit<'_, '_> {
             id,
             token: request.token.clone(),
             data: request.data.clone(),
+            retention_ms: request.retention_ms,
             submitted_wall_ms: self.context.state.wall_ms,
             ..Job::default()
         };
@@ -63,7 +82,8 @@ impl Edit<'_, '_> {
             return Ok(allocated(held.id, 0));
         }
         for job in open.into_iter().filter(|job| !is_held(&job)) {
-            if job.claims >= limits::JOB_CLAIMS {
+            let claims = job.claims - u32::from(job.is_stopping);
+            if claims >= limits::JOB_CLAIMS {
                 let text = format!("{} workers were not heard of again", job.claims);
                 self.end_job(job, JobState::Failed, &text)?;
                 continue;
@@ -76,7 +96,8 @@ impl Edit<'_, '_> {
                 worker: request.worker.clone(),
                 instance: request.instance,
                 until_ms: now_ms.saturating_add(request.ttl_ms),
-                claims: job.claims + 1,
+                claims: claims + 1,
+                is_stopping: false,
                 ..job
             };
             self.put(Family::Job.key(id), &claimed);
@@ -105,7 +126,15 @@ impl Edit<'_, '_> {
         match next {
             JobState::Claimed => {
                 let until_ms = self.context.clock_ms().saturating_add(request.ttl_ms);
-                self.put(Family::Job.key(job.id), &Job { until_ms, ..job });
+                let is_stopping = request.is_stopping;
+                self.put(
+                    Family::Job.key(job.id),
+                    &Job {
+                        until_ms,
+                        is_stopping,
+                        ..job
+                    },
+                );
             }
             JobState::Done | JobState::Failed => {
                 let result = request.result.clone();
@@ -143,7 +172,12 @@ impl Edit<'_, '_> {
     fn end_job(&mut self, job: Job, state: JobState, text: &str) -> Result<(), CommandError> {
         let id = job.id;
         self.set_instance_job(job.instance, id, 0)?;
+        let until_ms = match job.retention_ms {
+            0 => job.until_ms,
+            retention_ms => self.context.clock_ms().saturating_add(retention_ms),
+        };
         let ended = Job {
+            until_ms,
             state: state as i32,
             text: truncate_text(text),
             ended_wall_ms: self.context.state.wall_ms,
@@ -158,9 +192,44 @@ impl Edit<'_, '_> {
             self.remove(Family::Job.key(old));
             if !evicted.token.is_empty() {
                 self.remove(token(&evicted.token));
+                self.remember_job(&evicted);
             }
         }
         Ok(())
+    }
+
+    /// Keeps an evicted job and its token for the rest of its retention.
+    fn remember_job(&mut self, job: &Job) {
+        if job.retention_ms == 0 || job.until_ms <= self.context.clock_ms() {
+            return;
+        }
+        let entry = Token { job: job.id };
+        self.put(Family::RememberedJob.key(job.id), job);
+        self.put(remembered_token(&job.token), &entry);
+        self.put(job_expiry(job.until_ms, job.id), &entry);
+        self.service.jobs.remembered_bytes += remembered_size(job);
+    }
+
+    /// Deletes some remembered jobs whose retention has ended. Returns whether there were any.
+    fn forget_expired_jobs(&mut self) -> Result<bool, CommandError> {
+        if self.service.jobs.remembered_bytes == 0 {
+            return Ok(false);
+        }
+        let clock_ms = self.context.clock_ms();
+        let expired = read::expired_jobs(
+            &self.context.overlay,
+            self.space,
+            clock_ms,
+            FORGOTTEN_PER_SUBMISSION,
+        )?;
+        for &id in &expired {
+            let job = self.job(id)?;
+            self.remove(Family::RememberedJob.key(id));
+            self.remove(remembered_token(&job.token));
+            self.remove(job_expiry(job.until_ms, id));
+            self.service.jobs.remembered_bytes -= remembered_size(&job);
+        }
+        Ok(!expired.is_empty())
     }
 
     /// Sets an instance's current job to `after`. Clearing it (`after` is 0) happens only if it is still

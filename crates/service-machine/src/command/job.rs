@@ -9,6 +9,9 @@ pub struct SubmitJob {
     pub token: String,
     #[prost(string, tag = "2")]
     pub data: String,
+    /// How long the token and the job are remembered after it has ended. 0 before cluster version 16.
+    #[prost(uint64, tag = "3")]
+    pub retention_ms: u64,
 }
 
 /// See [`super::Change::ClaimJob`].
@@ -42,6 +45,9 @@ pub struct ReportJob {
     pub result: String,
     #[prost(string, tag = "6")]
     pub text: String,
+    /// For a renewal, whether the worker was asked to stop. Never set before cluster version 16.
+    #[prost(bool, tag = "7")]
+    pub is_stopping: bool,
 }
 
 /// See [`super::Change::CancelJob`].

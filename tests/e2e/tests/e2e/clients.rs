@@ -206,6 +206,7 @@ async fn python_client_works() -> Result<()> {
         "test_random_handlers.py",
         "test_results.py",
         "test_values.py",
+        "test_workflows.py",
     ] {
         run_python(&interpreter, &format!("clients/python/tests/{script}"), &cluster)?;
     }

@@ -4,6 +4,7 @@ mod handover;
 mod harness;
 mod lifecycle;
 mod steps;
+mod workflows;
 
 use std::time::Duration;
 

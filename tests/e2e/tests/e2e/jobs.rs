@@ -72,3 +72,59 @@ async fn service_scales_up_for_jobs_and_back_to_zero() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_finishes_through_a_restart_and_its_result_is_whole() -> Result<()> {
+    let cluster = Cluster::start(1, 1).await?;
+    let _host = Daemon::agent(&cluster, "host", "a")?;
+    let file = cluster.dir.path().join("pool.toml");
+    std::fs::write(&file, format!("stop_grace = \"2m\"\n{}", service(&cluster)))?;
+    cluster.holdfast(0, &["service", "apply", &file.display().to_string()])?;
+    let directory = cluster.dir.path().display();
+    let script =
+        format!("cd {directory}; echo $PPID >> workers; until [ -e go ]; do sleep 0.1; done; echo done");
+    cluster.holdfast(0, &["job", "submit", "pool", &script])?;
+    let workers = || Ok::<_, anyhow::Error>(std::fs::read_to_string(cluster.dir.path().join("workers"))?);
+    until("the job runs", TIMEOUT, || async { workers().map(Some) }).await?;
+
+    cluster.holdfast(0, &["service", "restart", "pool"])?;
+    until("the worker is asked to stop", TIMEOUT, || async {
+        let list = cluster.json(0, &["instance", "list", "pool"])?;
+        ensure!(list.to_string().contains("stopping"), "{list}");
+        Ok(Some(()))
+    })
+    .await?;
+    let claim =
+        || Ok::<_, anyhow::Error>(cluster.json(0, &["job", "show", "pool", "1"])?["until_ms"].clone());
+    for _ in 0..2 {
+        let before = claim()?;
+        until("the worker renews its claim", TIMEOUT, || async {
+            Ok((claim()? != before).then_some(()))
+        })
+        .await?;
+    }
+    std::fs::write(cluster.dir.path().join("go"), "")?;
+    cluster.holdfast(
+        0,
+        &["job", "submit", "pool", "head -c 5000 /dev/zero | tr '\\0' x"],
+    )?;
+
+    let jobs = until("both jobs have finished", TIMEOUT, || async {
+        let list = cluster.json(0, &["job", "list", "pool"])?;
+        ensure!(
+            list["jobs"][0]["ended_wall_ms"] != 0 && list["jobs"][1]["ended_wall_ms"] != 0,
+            "{list}"
+        );
+        Ok(Some(list["jobs"].clone()))
+    })
+    .await?;
+    ensure!(
+        jobs[0]["result"] == "done\n" && workers()?.lines().count() == 1,
+        "{jobs}"
+    );
+    ensure!(
+        jobs[1]["state"] == "failed" && jobs[1]["text"].to_string().contains("has 5000 bytes"),
+        "{jobs}"
+    );
+    Ok(())
+}

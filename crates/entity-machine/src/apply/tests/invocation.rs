@@ -38,6 +38,7 @@ fn request(step: Option<StepRef>, response: Bytes) -> Response {
         request_id: "r".into(),
         response,
         step,
+        is_chosen: false,
     }
 }
 

@@ -27,6 +27,10 @@ impl Actor {
         let state = update.state.clone();
         let keep_active = update.keep_active;
         let is_deleted = update.delete;
+        let continues = update
+            .actions
+            .iter()
+            .any(|action| action.kind() == v1::EntityActionKind::ActionContinue);
         let failure = update.failure.clone();
         let result = self.runtime.shared.store.try_commit(update).await;
         if result.status() != UpdateStatus::UpdateCommitted {
@@ -51,11 +55,18 @@ impl Actor {
             entity.keep_active = keep_active.unwrap_or(entity.keep_active);
             entity.is_activated |= activates;
         }
+        self.entity.is_usable &= !continues;
         self.runtime.wake_all(&result);
         for (job, outcome) in jobs {
             self.rejected.take_if(|(id, _)| *id == job.id() || id == ACTIVATE);
-            if let Job::Call(call) = job {
-                call.respond(outcome);
+            match job {
+                // The next load finds its request still running.
+                Job::Call(mut call) if continues => {
+                    call.is_new = false;
+                    self.work.calls.push_front(call);
+                }
+                Job::Call(call) => call.respond(outcome),
+                Job::Message(_) | Job::Activate => {}
             }
         }
         true
@@ -65,7 +76,7 @@ impl Actor {
     pub(super) fn complete_failure(&self, failure: &mut v1::HandlerFailure, job: &Job, info: &TypeInfo) {
         let runtime = &self.runtime;
         failure.max_attempts = self.max_attempts_of(job);
-        failure.blocks = runtime.handlers.blocks_when_parked(&info.name) == Some(true);
+        failure.blocks = runtime.handlers.blocks_when_parked(&info.name).unwrap_or(true);
         if let Job::Message(message) = job
             && job.is_keyed()
         {

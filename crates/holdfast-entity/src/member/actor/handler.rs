@@ -5,7 +5,8 @@ use crate::member::Runtime;
 use crate::member::batch::{Batch, HandlerResult, Job};
 use crate::member::journal::{Interruption, Journal, Origin, Progress};
 use crate::replay::Replay;
-use crate::{ACTIVATE, Effects, Error, HandlerError, Invocation, TypeInfo, v1};
+use crate::steps::wall_ms;
+use crate::{ACTIVATE, Effects, Error, HandlerError, Invocation, TypeInfo, schedule, v1};
 use futures::FutureExt;
 use futures::future::{MaybeDone, maybe_done};
 use std::collections::VecDeque;
@@ -56,6 +57,7 @@ fn start_of(job: &Job) -> v1::InvocationStart {
             start.call = Some(call.request.clone());
             start.request_digest = call.digest;
             start.suspect = call.is_suspect;
+            start.chosen = crate::request::is_chosen(&call.request);
         }
     }
     start
@@ -148,6 +150,11 @@ impl Actor {
                 delete,
                 ..Effects::default()
             }));
+        }
+        if let Job::Message(message) = job
+            && message.method == schedule::TICK
+        {
+            return Ran::Plain(schedule::tick(&message.payload, wall_ms()));
         }
         let invocation = self.invocation_of(job, batch.state(&self.entity), &journal);
         journal.identify(&invocation);

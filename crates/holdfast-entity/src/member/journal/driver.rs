@@ -1,25 +1,14 @@
 //! The side of a journal that its entity's task runs: it commits the queued steps, and decides when to drop the handler.
 
 use super::Journal;
-use crate::limits::{ENTITY_ACTIONS, ENTITY_JOURNAL_BYTES, ENTITY_JOURNAL_STEPS};
-use crate::replay::{REPLAY_TIMEOUT, Replay};
+use super::state::{Queued, State};
 use crate::request::commit_error;
 use crate::v1::{self, UpdateStatus};
-use crate::{Error, ErrorKind};
-use prost::Message;
-use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// How long a handler whose steps all wait may take to begin another, before it is suspended.
-const SUSPENSION_DELAY: Duration = Duration::from_millis(50);
 /// How often a handler in a long step is checked for having been removed by an operator.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Size of the steps after which a commit takes no more. With a request and one more step, they fit into it.
-const COMMIT_BYTES: usize = 512 * 1024;
-
-type Committed = Result<v1::JournalStep, Error>;
 
 /// What a handler runs on.
 pub(in crate::member) struct Origin {
@@ -52,200 +41,6 @@ pub(in crate::member) struct Progress {
     pub expected_patch: Option<String>,
 }
 
-struct Queued {
-    step: v1::JournalStep,
-    is_new: bool,
-    /// `None` for a read or a patch.
-    waiter: Option<oneshot::Sender<Committed>>,
-}
-
-#[derive(Default)]
-pub(super) struct State {
-    /// Whether the state that the handler has read is committed, so that others may learn of it.
-    pub is_released: bool,
-    pub has_seen_error: bool,
-    pub renewed_at: Option<Instant>,
-    pub replay: Replay,
-    /// Whether it has waited for a signal, or takes the new branch of a patch.
-    pub uses_signals: bool,
-    /// The number of its effects that are being performed or recorded.
-    pub executing: usize,
-    /// What the handler has published last in this run, and what is stored.
-    pub progress: Option<Vec<u8>>,
-    stored_progress: Vec<u8>,
-    has_stepped: bool,
-    is_interrupted: bool,
-    origin: Option<Origin>,
-    /// 0 until the invocation is open.
-    id: u64,
-    next_step: u32,
-    /// The number of new steps that are queued or being committed.
-    uncommitted: u32,
-    queue: VecDeque<Queued>,
-    /// The steps whose results the handler has got since the last new one was queued, and that no recorded one follows.
-    pub returned: Vec<u32>,
-    /// The size of all reads so far.
-    read_bytes: u64,
-    /// Why no further step can be recorded.
-    failure: Option<Error>,
-    divergence: Option<String>,
-    working: usize,
-    awaited: BTreeSet<u32>,
-    /// When a step last began, ended or was replayed.
-    active_at: Option<Instant>,
-    /// Whether the handler has been able to react to everything up to then.
-    has_caught_up: bool,
-}
-
-impl State {
-    pub(super) fn new(running: Option<&v1::EntityMessage>) -> State {
-        let Some(v1::EntityMessage {
-            id,
-            invocation: Some(invocation),
-            ..
-        }) = running
-        else {
-            return State::default();
-        };
-        State {
-            id: *id,
-            next_step: invocation.next_step,
-            replay: Replay::new(invocation),
-            stored_progress: invocation.progress.clone(),
-            ..State::default()
-        }
-    }
-
-    pub(super) fn link(&self, number: u32, retried: bool) -> v1::StepRef {
-        v1::StepRef {
-            entity: self
-                .origin
-                .as_ref()
-                .map(|origin| origin.entity.clone())
-                .unwrap_or_default(),
-            invocation: self.id,
-            number,
-            retried,
-        }
-    }
-
-    pub(super) fn is_working(&self) -> bool {
-        self.working > 0
-    }
-
-    fn note_activity(&mut self) {
-        self.active_at = Some(Instant::now());
-        self.has_caught_up = false;
-    }
-
-    pub(super) fn claim(&mut self, asked: &v1::JournalStep, is_durable: bool) -> Option<v1::JournalStep> {
-        self.note_activity();
-        self.replay.claim(asked, is_durable)
-    }
-
-    pub(super) fn enter(&mut self, awaited: Option<u32>) {
-        self.note_activity();
-        self.working += usize::from(awaited.is_none());
-        self.awaited.extend(awaited);
-    }
-
-    pub(super) fn leave(&mut self, awaited: Option<u32>) {
-        self.note_activity();
-        match awaited {
-            Some(number) => drop(self.awaited.remove(&number)),
-            None => self.working -= 1,
-        }
-    }
-
-    /// Gives a new step its number, and its place among the results.
-    fn number(&mut self, step: &mut v1::JournalStep) {
-        step.number = self.next_step + self.uncommitted;
-        step.follows = std::mem::take(&mut self.returned);
-        self.uncommitted += 1;
-    }
-
-    pub(super) fn add_read(&mut self, mut step: v1::JournalStep) {
-        self.read_bytes += step.encoded_len() as u64;
-        if self.read_bytes > ENTITY_JOURNAL_BYTES || self.queue.len() >= ENTITY_JOURNAL_STEPS as usize {
-            let message = format!(
-                "a handler that makes a step can have read at most {ENTITY_JOURNAL_STEPS} times and {ENTITY_JOURNAL_BYTES} bytes"
-            );
-            self.failure
-                .get_or_insert(Error::new(ErrorKind::Invalid, message));
-        } else {
-            self.number(&mut step);
-            self.returned.push(step.number);
-            self.queue.push_back(Queued {
-                step,
-                is_new: true,
-                waiter: None,
-            });
-        }
-    }
-
-    pub(super) fn add_marker(&mut self, mut step: v1::JournalStep) {
-        self.number(&mut step);
-        self.queue.push_back(Queued {
-            step,
-            is_new: true,
-            waiter: None,
-        });
-    }
-
-    /// Queues a step for the next commit.
-    pub(super) fn queue(
-        &mut self,
-        mut step: v1::JournalStep,
-        is_new: bool,
-    ) -> Result<oneshot::Receiver<Committed>, Error> {
-        self.failure.clone().map_or(Ok(()), Err)?;
-        if is_new {
-            self.number(&mut step);
-        }
-        let (waiter, committed) = oneshot::channel();
-        self.queue.push_back(Queued {
-            step,
-            is_new,
-            waiter: Some(waiter),
-        });
-        Ok(committed)
-    }
-
-    pub(super) fn diverge(&mut self, asked: &v1::JournalStep) {
-        self.divergence.get_or_insert(self.replay.mismatch(asked));
-    }
-
-    /// Takes the steps for one commit, if any is waited for.
-    fn take_steps(&mut self) -> Vec<Queued> {
-        if self.queue.iter().all(|queued| queued.waiter.is_none()) {
-            return Vec::new();
-        }
-        let mut bytes = 0;
-        let mut taken = Vec::new();
-        while let Some(queued) = self
-            .queue
-            .pop_front_if(|_| taken.len() < ENTITY_ACTIONS && bytes < COMMIT_BYTES)
-        {
-            bytes += queued.step.encoded_len();
-            taken.push(queued);
-        }
-        taken
-    }
-
-    /// Returns when to suspend the handler if nothing happens until then.
-    fn suspension_time(&self) -> Option<Instant> {
-        let delay = if self.replay.remaining() == 0 {
-            SUSPENSION_DELAY
-        } else {
-            REPLAY_TIMEOUT
-        };
-        let is_idle = self.working == 0 && !self.awaited.is_empty();
-        self.active_at
-            .filter(|_| is_idle)
-            .map(|active_at| active_at + delay)
-    }
-}
-
 impl Journal {
     /// Names the invocation, and has what else the handler has to tell the controllers.
     fn update(&self, state: &State) -> v1::InvocationUpdate {
@@ -255,9 +50,7 @@ impl Journal {
             id: state.id,
             next_step: state.next_step,
             progress: state.progress.as_ref().filter(is_news).cloned(),
-            blocks: self
-                .blocks_when_parked
-                .unwrap_or(self.is_durable && state.uses_signals),
+            blocks: self.blocks_when_parked,
             ..Default::default()
         }
     }
@@ -352,9 +145,10 @@ impl Journal {
             match suspension_time {
                 Some(_) if !has_caught_up => self.let_handler_catch_up().await,
                 Some(time) if time <= Instant::now() => {
-                    return Some(Interruption::Suspended(
-                        self.state.lock().awaited.iter().copied().collect(),
-                    ));
+                    let mut state = self.state.lock();
+                    if !state.flush_before_suspension(self.has_children()) {
+                        return Some(Interruption::Suspended(state.awaited.iter().copied().collect()));
+                    }
                 }
                 Some(time) => drop(timeout_at(time, self.work.notified()).await),
                 None => {
@@ -440,6 +234,10 @@ impl Journal {
                 invocation: Some(v1::InvocationUpdate {
                     start,
                     steps: taken.iter().map(|queued| queued.step.clone()).collect(),
+                    actions: taken
+                        .iter()
+                        .filter_map(|queued| Some((queued.step.number, queued.action.clone()?)))
+                        .collect(),
                     ..self.update(&state)
                 }),
                 ..Default::default()
@@ -450,6 +248,13 @@ impl Journal {
             .as_ref()
             .and_then(|update| update.progress.clone());
         let result = self.runtime.shared.store.try_commit(update).await;
+        if taken.iter().any(|queued| queued.action.is_some()) {
+            let others = result
+                .wakes
+                .iter()
+                .filter(|wake| self.task.as_deref() != Some(&wake.entity));
+            others.for_each(|wake| self.runtime.wake_soon(&wake.entity, wake.delay_ms));
+        }
         let mut state = self.state.lock();
         match result.status() {
             UpdateStatus::UpdateCommitted => {
@@ -460,12 +265,8 @@ impl Journal {
             }
             UpdateStatus::UpdateInvalid => {
                 let error = commit_error(&result);
-                state.failure = Some(error.clone());
-                let waiters = taken
-                    .into_iter()
-                    .chain(state.queue.drain(..))
-                    .filter_map(|queued| queued.waiter);
-                waiters.for_each(|waiter| drop(waiter.send(Err(error.clone()))));
+                state.abandon_queue(taken, &error);
+                state.failure = Some(error);
                 return Ok(());
             }
             _ => return Err(result),
@@ -474,10 +275,14 @@ impl Journal {
             mut step,
             is_new,
             waiter,
+            ..
         } in taken
         {
             if let Some(ended) = result.steps.iter().find(|ended| ended.number == step.number) {
                 step.result.clone_from(&ended.result);
+            }
+            if !result.queued.contains(&step.number) {
+                step.concurrency = 0;
             }
             state.next_step += u32::from(is_new);
             state.uncommitted -= u32::from(is_new);

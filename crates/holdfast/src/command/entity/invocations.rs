@@ -228,6 +228,8 @@ fn step_row(step: &v1::JournalStep) -> Vec<Text> {
         Kind::JournalSleep => "sleep",
         Kind::JournalBackoff => "backoff",
         Kind::JournalWait => "wait",
+        Kind::JournalSend => "send",
+        Kind::JournalChild => "child",
         Kind::JournalPatch | Kind::JournalDeprecatedPatch => "patch",
     };
     let result = match (&step.result, step.kind()) {

@@ -6,6 +6,7 @@ fn submit(replica: &mut Replica, token: &str) -> u64 {
     let submit = SubmitJob {
         token: token.into(),
         data: token.into(),
+        retention_ms: 0,
     };
     allocated_id(replica, Change::SubmitJob(submit))
 }
@@ -140,6 +141,53 @@ fn open_and_finished_jobs_are_bounded() {
 }
 
 #[test]
+fn a_token_is_remembered_with_its_result_for_its_retention() {
+    let mut replica = with_instance();
+    let submit_for_a_day = |replica: &mut Replica, token: usize| {
+        let submit = SubmitJob {
+            token: token.to_string(),
+            retention_ms: limits::JOB_CHOSEN_RETENTION_MS,
+            ..SubmitJob::default()
+        };
+        allocated_id(replica, Change::SubmitJob(submit))
+    };
+    for token in 0..limits::JOBS_FINISHED + 2 {
+        let id = submit_for_a_day(&mut replica, token);
+        claim_job(&mut replica, "one");
+        assert_eq!(report_job(&mut replica, "one", id, JobState::Done), None);
+    }
+    replica.clock_ms += limits::JOB_CHOSEN_RETENTION_MS;
+    submit_for_a_day(&mut replica, 1000);
+    assert_eq!(
+        (submit_for_a_day(&mut replica, 0), job(&replica, 1).state()),
+        (1, JobState::Done)
+    );
+    replica.clock_ms += 1;
+    let last = submit_for_a_day(&mut replica, 1001);
+    assert_eq!(submit_for_a_day(&mut replica, 0), last + 1);
+    let service = read::service(&replica.view, SPACE).expect("memory never fails");
+    assert_eq!(service.expect("the service exists").jobs.remembered_bytes, 0);
+}
+
+#[test]
+fn the_claim_of_a_stopped_worker_does_not_count() {
+    let mut replica = with_instance();
+    let id = submit(&mut replica, "a");
+    for _ in 0..=limits::JOB_CLAIMS {
+        assert_eq!(claim_job(&mut replica, "one"), id);
+        let stopping = ReportJob {
+            job: id,
+            worker: "one".into(),
+            state: JobState::Claimed as i32,
+            is_stopping: true,
+            ..ReportJob::default()
+        };
+        assert_eq!(refused(&mut replica, Change::ReportJob(stopping)), None);
+    }
+    assert_eq!(job(&replica, id).claims, 1);
+}
+
+#[test]
 fn job_record_stores_all_fields() {
     let mut replica = with_instance();
     replica.clock_ms = 100;
@@ -147,6 +195,7 @@ fn job_record_stores_all_fields() {
     let request = SubmitJob {
         token: "t".into(),
         data: "x".into(),
+        retention_ms: 0,
     };
     let id = allocated_id(&mut replica, Change::SubmitJob(request));
     let submitted = Job {
