@@ -257,6 +257,9 @@ class ManualTest(unittest.TestCase):
     def test_workloads(self) -> None:
         self.follow("docs/guides/workloads.md")
 
+    def test_namespaces(self) -> None:
+        self.follow("docs/guides/namespaces.md")
+
     def test_backup_restore(self) -> None:
         self.follow("docs/operating/backup-restore.md")
 

@@ -93,6 +93,15 @@ class SecurityMethods(Transport):
         """Exchanges a use of a host token for the host's credentials."""
         return self._unary("Certificates.JoinHost", request, pb.JoinHostResponse, Retry.IDEMPOTENT)
 
+    def issue_for_namespace(
+        self, namespace: str, signing_request: str, *, ttl_ms: int = 0
+    ) -> pb.IssuedCertificate:
+        """Issues a client certificate that selects one namespace and allows its keys."""
+        request = pb.NamespaceCertificateRequest(
+            namespace=namespace, signing_request=signing_request, ttl_ms=ttl_ms
+        )
+        return self._unary("Certificates.IssueForNamespace", request, pb.IssuedCertificate, Retry.IDEMPOTENT)
+
     def renew_certificate(self, certificate: str, signing_request: str) -> pb.IssuedCertificate:
         """Reports a process's certificate. The response has its renewal if one is due."""
         request = pb.RenewCertificateRequest(certificate=certificate, signing_request=signing_request)

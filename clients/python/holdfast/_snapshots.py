@@ -105,8 +105,9 @@ class SnapshotMethods(Transport):
     def restore_namespace(
         self,
         namespace: str,
-        new_name: str,
+        new_name: str = "",
         *,
+        in_place: bool = False,
         set_id: int = 0,
         until_ms: int = 0,
         to_ms: int = 0,
@@ -120,11 +121,14 @@ class SnapshotMethods(Transport):
         `to_ms` replays the archived log through a time (`2**64 - 1` for the latest), and `to_revision` up to
         a revision. One that the archive does not cover raises `Kind.INVALID`.
 
+        `in_place` replaces the keys of the namespace itself, and needs a time, a revision or a set.
+
         Iterate to the end: closing the generator aborts the restore. An interrupted restore is not retried.
         """
         request = pb.RestoreNamespaceRequest(
             namespace=namespace,
             new_name=new_name,
+            in_place=in_place,
             set=set_id,
             until_ms=until_ms,
             to_ms=to_ms,

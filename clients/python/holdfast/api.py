@@ -53,6 +53,11 @@ class Client(
 
     # Cluster. The other methods of this service are inherited.
 
+    def set_namespace_port(self, name: str, port: int) -> cluster_pb2.Namespace:
+        """Gives a namespace a client port of its own on every node, or with 0 removes it."""
+        request = cluster_pb2.SetNamespacePortRequest(name=name, client_port=port)
+        return self._unary("SetNamespacePort", request, cluster_pb2.Namespace)
+
     def delete_namespace(self, name: str) -> cluster_pb2.DeleteNamespaceResponse:
         """Deletes a namespace with all its keys. It must have no services."""
         request = cluster_pb2.DeleteNamespaceRequest(name=name)

@@ -15,6 +15,7 @@ from datetime import datetime, timedelta, timezone
 
 from test_entity import ClusterCase, enter, until
 
+from holdfast import HoldfastError
 from holdfast.entity import App, Cancelled, EntityError, ErrorKind, Rejected, TestKit, durable, handler
 from holdfast.v1 import entities_pb2
 from holdfast.v1 import services_pb2 as pb
@@ -221,8 +222,57 @@ class Chat:
         return [await child, await ctx.call(f"chat/{ctx.id}-callee", "count_down", 3)]
 
 
+@app.entity("race")
+class Race:
+    @durable
+    async def bill(self, ctx):
+        paid = asyncio.ensure_future(ctx.sleep(3 * PAUSE))
+        due = asyncio.ensure_future(ctx.sleep(PAUSE))
+        done, _ = await asyncio.wait([paid, due], return_when=asyncio.FIRST_COMPLETED)
+        is_late = paid not in done
+        await paid
+        return await ctx.run("bill", abs, 110 if is_late else 100)
+
+    @durable
+    async def first_of_three(self, ctx):
+        runs = [asyncio.ensure_future(ctx.run("work", asyncio.sleep, time)) for time in (0.9, 0.1, 0.91)]
+        done, _ = await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.gather(*runs)
+        await ctx.sleep(PAUSE)
+        return [run in done for run in runs]
+
+    @durable
+    async def await_twice(self, ctx):
+        child = await ctx.start(f"race/{ctx.id}-child", "bill")
+        first = asyncio.ensure_future(child.result())
+        await ctx.run("pause", asyncio.sleep, 0.1)
+        second = asyncio.ensure_future(child.result())
+        await ctx.run("pause", asyncio.sleep, 0.1)
+        first.cancel()
+        return await second
+
+    @durable
+    async def catch_a_failing_child(self, ctx):
+        with suppress(EntityError):
+            await (await ctx.start("report/child", "write", "total"))
+
+    @durable
+    async def forget_the_method(self, ctx):
+        await ctx.sleep(0)
+        ctx.send("reviewer/a", {"token": 1})
+
+
 @app.entity("report")
 class Report:
+    @handler
+    async def begin_naps(self, ctx):
+        ctx.set_schedule("daily", "nap", every=1)
+
+    @durable
+    async def nap(self, ctx):
+        await ctx.run("note", effects.append, "nap")
+        await ctx.sleep(2 * PAUSE)
+
     @handler
     async def begin(self, ctx, options):
         ctx.set_schedule("daily", "write", "total", **options)
@@ -367,6 +417,10 @@ class KitTest(Scenarios, unittest.IsolatedAsyncioTestCase):
     async def until_waiting(self, _entity):
         await self.deliver()
 
+    async def test_a_parent_cannot_catch_a_failure_that_would_park_its_child(self):
+        with self.assertRaisesRegex(EntityError, "which a parent cannot catch"):
+            await self.entities.call("race/a", "catch_a_failing_child")
+
     async def test_a_cron_schedule_follows_the_clock_and_outlives_a_failure(self):
         await self.entities.call("report/a", "begin", {"cron": "0 9 * * *", "zone": "Asia/Tokyo"})
         with self.assertRaisesRegex(EntityError, "the database is down"):
@@ -400,7 +454,8 @@ class ClusterTest(Scenarios, ClusterCase):
 
     async def until_waiting(self, entity):
         async def is_suspended():
-            return self.client.get_entity(self.name, entity).running.invocation.awaited_signals
+            with suppress(HoldfastError):  # It has no record yet.
+                return self.client.get_entity(self.name, entity).running.invocation.awaited_signals
 
         await until(is_suspended)
 
@@ -413,6 +468,31 @@ class ClusterTest(Scenarios, ClusterCase):
         await until(shards_are_shared)
         await asyncio.gather(*(self.entities.call(f"order/{name}", "throttled") for name in "abcdefgh"))
         self.assertEqual(Gauge.most, 2)
+
+    async def test_a_race_has_the_same_winner_in_each_replay(self):
+        results = await asyncio.gather(self.finish("race/a", "bill"), self.finish("race/b", "first_of_three"))
+        self.assertEqual(results, [110, [False, True, False]])
+
+    async def test_two_branches_can_wait_for_one_child(self):
+        self.assertEqual(await self.finish("race/a", "await_twice"), 110)
+
+    async def test_a_message_that_is_not_valid_fails_its_handler(self):
+        async def is_parked():
+            with suppress(HoldfastError):  # It has no record yet.
+                return self.client.get_entity(self.name, "race/a").parked
+
+        await self.entities.send("race/a", "forget_the_method")
+        await until(is_parked)
+        self.assertIn("a message", (await is_parked())[0].error)
+
+    async def test_runs_that_outlast_their_interval_let_calls_in(self):
+        async def has_begun():
+            return effects
+
+        await self.entities.call("report/a", "begin_naps")
+        await until(has_begun)
+        await self.entities.call("report/a", "end")
+        self.assertEqual(self.client.get_application(self.name).messages, 0)
 
     async def test_a_schedule_outlives_a_failing_run(self):
         async def has_run_again():

@@ -138,6 +138,11 @@ impl Call {
         self.arrival.space.as_ref()
     }
 
+    /// The caller's connection.
+    pub fn client(&self) -> &ClientInfo {
+        &self.arrival.client
+    }
+
     /// The caller's IP address.
     pub fn source(&self) -> &str {
         node::exposure::host_of(&self.arrival.client.address)

@@ -12,6 +12,7 @@
 
 mod host;
 mod issuer;
+mod namespace;
 mod tracker;
 
 use std::sync::Arc;
@@ -371,6 +372,13 @@ impl v1::certificates_server::Certificates for CertificatesService {
             self.audit_join(&request, "JoinHost", target);
         }
         joined.map(Response::new)
+    }
+
+    async fn issue_for_namespace(
+        &self,
+        request: Request<v1::NamespaceCertificateRequest>,
+    ) -> RpcResult<v1::IssuedCertificate> {
+        self.certify_namespace(request.get_ref()).await.map(Response::new)
     }
 
     async fn renew(&self, request: Request<v1::RenewCertificateRequest>) -> RpcResult<v1::IssuedCertificate> {

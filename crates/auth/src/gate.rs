@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use holdfast_tls::Certificate;
 use node::{ClientInfo, Interceptor, Next, ServerError, request};
 use tonic::Status;
 use tonic::body::Body;
@@ -156,11 +157,24 @@ impl Authorizer {
     ) -> Result<(), Status> {
         let name = request::namespace()?;
         let core = self.store.core();
-        let found = match core.key_space(&name) {
+        let mut found = match core.key_space(&name) {
             Err(ServerError::UnknownNamespace { .. }) => Box::pin(core.find_key_space(&name)).await,
             known => known,
         };
-        if let Err(ServerError::UnknownNamespace { .. }) = found {
+        let home = arrival.client.certificate.as_deref().and_then(Certificate::home);
+        if let Some(home) = home.filter(|home| home.name == name) {
+            if found.as_ref().is_ok_and(|space| !home.is(&name, space.id.0)) {
+                // This node may not know yet that the name has been reused.
+                Box::pin(core.read_map()).await?;
+                found = core.key_space(&name);
+            }
+            if found.as_ref().is_ok_and(|space| !home.is(&name, space.id.0)) {
+                return Err(Status::not_found(format!(
+                    "the namespace '{name}' of this certificate has been deleted; the one that now has the name needs its \
+                     own `holdfast namespace credentials`"
+                )));
+            }
+        } else if let Err(ServerError::UnknownNamespace { .. }) = found {
             let mut probe = arrival.clone();
             let permission = match machine::record::meta::service_of(&name) {
                 Some((namespace, service)) => {

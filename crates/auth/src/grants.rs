@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_tls::Home;
 use machine::record::meta::service_of;
 use node::KeySpace;
 
@@ -23,6 +24,8 @@ pub enum Requirement {
     PermissionOrAgent(Permission),
     /// Being an etcd user of the call's namespace, or having access to its keys.
     EtcdUser,
+    /// Having a certificate that was issued for the call's namespace, or etcd's root role.
+    EtcdOwner,
     /// What etcd reserves for its root role.
     EtcdRoot,
 }
@@ -44,6 +47,8 @@ pub struct Grants {
     /// The name of the key space of an etcd call.
     space: Option<Arc<str>>,
     is_etcd_user: bool,
+    /// Whether the caller's certificate was issued for that key space.
+    is_at_home: bool,
 }
 
 impl Grants {
@@ -73,8 +78,17 @@ impl Grants {
                 KeyAccess::whole(is_open, is_open, is_open)
             }
         };
+        let is_at_home = caller.is_some_and(|(principal, space)| {
+            Home::among(&principal.groups).is_some_and(|home| home.is(&space.name, space.id.0))
+        });
+        let whole = if is_at_home {
+            KeyAccess::whole(true, true, by_role.is_root)
+        } else {
+            by_role
+        };
         Grants {
-            keys: user.into_iter().fold(by_role, KeyAccess::with_user),
+            keys: user.into_iter().fold(whole, KeyAccess::with_user),
+            is_at_home,
             is_etcd_user: user.is_some(),
             space: space.map(|space| space.name.clone()),
             enforced,
@@ -102,7 +116,7 @@ impl Grants {
     /// Checks a requirement.
     pub fn check(&self, requirement: &Requirement) -> Result<(), Denial> {
         let applies = match requirement {
-            Requirement::EtcdUser | Requirement::EtcdRoot => self.is_restricted,
+            Requirement::EtcdUser | Requirement::EtcdOwner | Requirement::EtcdRoot => self.is_restricted,
             _ => self.enforced,
         };
         if !applies {
@@ -141,8 +155,9 @@ impl Grants {
             Requirement::EtcdUser if self.is_etcd_user || keys.is_root => return Ok(()),
             Requirement::EtcdUser if !keys.read.is_empty() || !keys.write.is_empty() => return Ok(()),
             Requirement::EtcdUser => self.in_space(Verb::Read, Resource::Keys),
-            Requirement::EtcdRoot if keys.is_root => return Ok(()),
-            Requirement::EtcdRoot => self.in_space(Verb::Write, Resource::EtcdUsers),
+            Requirement::EtcdOwner if self.is_at_home => return Ok(()),
+            Requirement::EtcdOwner | Requirement::EtcdRoot if keys.is_root => return Ok(()),
+            Requirement::EtcdOwner | Requirement::EtcdRoot => self.in_space(Verb::Write, Resource::EtcdUsers),
         };
         Err(self.lacks(missing))
     }

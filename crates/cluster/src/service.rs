@@ -193,6 +193,13 @@ impl Cluster for ClusterService {
         into_rpc_result(namespace::put(&self.meta, request.into_inner()).await)
     }
 
+    async fn set_namespace_port(
+        &self,
+        request: Request<v1::SetNamespacePortRequest>,
+    ) -> RpcResult<v1::Namespace> {
+        into_rpc_result(namespace::set_port(&self.meta, request.into_inner()).await)
+    }
+
     async fn delete_namespace(
         &self,
         request: Request<v1::DeleteNamespaceRequest>,

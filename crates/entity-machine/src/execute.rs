@@ -246,7 +246,10 @@ impl Reader<'_> {
             ..Loaded::default()
         };
         let is_known = |running: &Message| {
-            request.journals && (request.signals || running.invocation.iter().all(|open| !open.has_signals))
+            request.journals
+                && running.invocation.iter().all(|open| {
+                    (request.signals || !open.has_signals) && (request.children || !open.has_posts)
+                })
         };
         let running = entity.running.map(|running| Message {
             blocks: false,

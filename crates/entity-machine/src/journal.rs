@@ -73,6 +73,12 @@ pub struct Invocation {
     /// Whether its last step could not be cancelled.
     #[prost(bool, tag = "24")]
     pub is_shielded: bool,
+    /// Whether an earlier run for its request has continued as new, and so has had effects.
+    #[prost(bool, tag = "25")]
+    pub is_continued: bool,
+    /// Whether that is so, or its journal has a step with an action. Only some members can run it then.
+    #[prost(bool, tag = "26")]
+    pub has_posts: bool,
 }
 
 impl Invocation {
@@ -81,6 +87,11 @@ impl Invocation {
         self.is_waiting = false;
         self.awaited.clear();
         self.awaited_signals.clear();
+        // The handler may have stopped waiting for a child. If it has not, its next suspension says so.
+        let awaited_child = self.waits.extract_if(.., |wait| wait.is_child).count() > 0;
+        if awaited_child && self.waits.is_empty() && self.cancellation() == Cancellation::Forwarded {
+            self.set_cancellation(Cancellation::Requested);
+        }
     }
 }
 
@@ -136,6 +147,9 @@ pub struct Wait {
     pub step: u32,
     #[prost(string, tag = "2")]
     pub target: String,
+    /// Whether it is a child, which counts only while the invocation is suspended for it.
+    #[prost(bool, tag = "3")]
+    pub is_child: bool,
 }
 
 /// Names a step.

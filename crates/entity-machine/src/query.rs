@@ -115,6 +115,9 @@ pub struct LoadOne {
     /// Whether the member knows signals and patches.
     #[prost(bool, tag = "7")]
     pub signals: bool,
+    /// Whether it knows children and the other steps with an action.
+    #[prost(bool, tag = "8")]
+    pub children: bool,
 }
 
 /// Lists a member's entities that have messages or stay active.

@@ -331,6 +331,7 @@ fn message(message: Message, journal: Option<Journal>, clock_ms: u64) -> v1::Ent
             awaited_signals: open.awaited_signals,
             progress: open.progress.into(),
             keyed: open.is_keyed,
+            continued: open.is_continued,
             handler_id: open.handler_id,
             is_call: open.is_call,
             retried: open.caller.is_some_and(|caller| caller.is_retried),

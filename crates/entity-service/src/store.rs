@@ -61,6 +61,7 @@ impl EntityStore for StoreService {
                 messages: candidate.messages,
                 journals: candidate.journals,
                 signals: candidate.signals,
+                children: candidate.children,
                 first_step: candidate.first_step,
                 requests: each(candidate.requests, convert::response),
             }),

@@ -8,7 +8,7 @@ use etcd_client::proto::{
 };
 use machine::outcome::Empty;
 use machine::query::QueryKind;
-use machine::record::meta::{Node, NodeState};
+use machine::record::meta::Node;
 use tonic::{Request, Response, Status, async_trait};
 
 use crate::Etcd;
@@ -53,12 +53,18 @@ impl PbClusterService for Etcd {
         }
         let queried = self.query(&space, QueryKind::Namespace(Empty {}), true).await?;
         let map = self.core.map();
-        let members = map
-            .nodes
-            .iter()
-            .filter(|n| n.state() != NodeState::Removed)
-            .map(|node| member(node, self.core.tls().schemes()))
-            .collect();
+        // Clients replace their endpoints with these addresses, which must therefore select the same namespace.
+        let namespace_port = space.call.client().namespace_port;
+        let describe = |node: &Node| {
+            let address = match namespace_port {
+                0 => Some(node.client_address.clone()),
+                port => map
+                    .namespace_address(node, port)
+                    .map(|(host, port)| format!("{host}:{port}")),
+            };
+            member(node, address, self.core.tls().schemes())
+        };
+        let members = map.members().map(describe).collect();
         Ok(Response::new(PbMemberListResponse {
             header: Some(self.header_of(&queried)),
             members,
@@ -74,7 +80,11 @@ impl PbClusterService for Etcd {
 }
 
 /// The schemes are those of this node, since the map holds only addresses.
-fn member(node: &Node, (client_scheme, peer_scheme): (&str, &str)) -> PbMember {
+fn member(
+    node: &Node,
+    client_address: Option<String>,
+    (client_scheme, peer_scheme): (&str, &str),
+) -> PbMember {
     PbMember {
         id: node.id,
         name: if node.name.is_empty() {
@@ -83,7 +93,7 @@ fn member(node: &Node, (client_scheme, peer_scheme): (&str, &str)) -> PbMember {
             node.name.clone()
         },
         peer_ur_ls: vec![format!("{peer_scheme}://{}", node.peer_address)],
-        client_ur_ls: vec![format!("{client_scheme}://{}", node.client_address)],
+        client_ur_ls: Vec::from_iter(client_address.map(|address| format!("{client_scheme}://{address}"))),
         is_learner: false,
     }
 }

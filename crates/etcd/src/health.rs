@@ -1,15 +1,15 @@
 //! etcd's `/version`, `/health`, `/livez` and `/readyz` on the client port. They describe the namespace
-//! `default`, which is what a client that knows only etcd uses. The node's own checks are on the HTTP port.
+//! that the caller's port or certificate selects, or else `default`. The node's own checks are on the HTTP port.
 
-use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
+use axum::{Extension, Router};
 use machine::outcome::Empty;
 use machine::query::QueryKind;
 use machine::record::meta::{AlarmKind, DEFAULT_NAMESPACE};
-use node::{KeySpace, status};
+use node::{ClientInfo, status};
 use serde_json::json;
 use tonic::Status;
 
@@ -54,13 +54,24 @@ async fn version() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-async fn health(State(etcd): State<Etcd>, RawQuery(query): RawQuery) -> (StatusCode, String) {
+/// The header is not consulted, because probes have no credentials and must not learn of other namespaces.
+fn namespace_of(client: &ClientInfo) -> &str {
+    let selected = client.namespace.as_ref().and_then(|name| name.to_str().ok());
+    selected.unwrap_or(DEFAULT_NAMESPACE)
+}
+
+async fn health(
+    State(etcd): State<Etcd>,
+    Extension(client): Extension<ClientInfo>,
+    RawQuery(query): RawQuery,
+) -> (StatusCode, String) {
+    let namespace = namespace_of(&client);
     let query = query.unwrap_or_default();
     let serializable = values(&query, "serializable").next() == Some("true");
     let counts = |kind: &AlarmKind| !values(&query, "exclude").any(|name| name == kind.name());
-    let reason = match etcd.default_alarms().into_iter().find(counts) {
+    let reason = match etcd.alarms_of(namespace).into_iter().find(counts) {
         Some(kind) => format!("ALARM {}", kind.name()),
-        None => match etcd.read_default(serializable).await {
+        None => match etcd.probe_read(namespace, serializable).await {
             Ok(()) => {
                 return (
                     StatusCode::OK,
@@ -76,16 +87,22 @@ async fn health(State(etcd): State<Etcd>, RawQuery(query): RawQuery) -> (StatusC
 }
 
 fn probe(checks: &'static [(&str, Check)]) -> MethodRouter<Etcd> {
-    get(move |State(etcd): State<Etcd>, RawQuery(query): RawQuery| {
-        run_checks(etcd, checks, query.unwrap_or_default())
-    })
+    get(
+        move |State(etcd): State<Etcd>,
+              Extension(client): Extension<ClientInfo>,
+              RawQuery(query): RawQuery| {
+            run_checks(etcd, client, checks, query.unwrap_or_default())
+        },
+    )
 }
 
 async fn run_checks(
     etcd: Etcd,
+    client: ClientInfo,
     checks: &'static [(&'static str, Check)],
     query: String,
 ) -> (StatusCode, String) {
+    let namespace = namespace_of(&client);
     let mut report = String::new();
     let mut failed = false;
     for (name, check) in checks {
@@ -93,12 +110,12 @@ async fn run_checks(
             continue;
         }
         let result = match check {
-            Check::DataCorruption if etcd.default_alarms().contains(&AlarmKind::Corrupt) => {
+            Check::DataCorruption if etcd.alarms_of(namespace).contains(&AlarmKind::Corrupt) => {
                 Err(Status::data_loss("alarm activated: CORRUPT"))
             }
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::SerializableRead => etcd.read_default(true).await,
-            Check::LinearizableRead => etcd.read_default(false).await,
+            Check::SerializableRead => etcd.probe_read(namespace, true).await,
+            Check::LinearizableRead => etcd.probe_read(namespace, false).await,
         };
         failed |= result.is_err();
         report += &match result {
@@ -122,12 +139,11 @@ fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
 }
 
 impl Etcd {
-    fn default_space(&self) -> Result<KeySpace, Status> {
-        Ok(self.core.key_space(DEFAULT_NAMESPACE)?)
-    }
-
-    fn default_alarms(&self) -> Vec<AlarmKind> {
-        let alarms = self.default_space().map(|space| self.local_alarms(&space));
+    fn alarms_of(&self, namespace: &str) -> Vec<AlarmKind> {
+        let alarms = self
+            .core
+            .key_space(namespace)
+            .map(|space| self.local_alarms(&space));
         alarms
             .unwrap_or_default()
             .into_iter()
@@ -135,10 +151,10 @@ impl Etcd {
             .collect()
     }
 
-    /// Reads the default namespace. A serializable read asks whether this node works, so a node without a
+    /// Reads a namespace. A serializable read asks whether this node works, so a node without a
     /// replica passes: restarting it would not help if the others are down.
-    async fn read_default(&self, serializable: bool) -> Result<(), Status> {
-        let space = match self.default_space() {
+    async fn probe_read(&self, namespace: &str, serializable: bool) -> Result<(), Status> {
+        let space = match self.core.key_space(namespace) {
             Ok(space) if serializable && !self.core.is_local(space.partition) => return Ok(()),
             Err(_) if serializable => return Ok(()),
             space => space?,

@@ -364,6 +364,19 @@ impl Client {
         Ok(response.namespace.unwrap_or_default())
     }
 
+    /// Gives a namespace a client port of its own on every node, or with 0 removes it. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if it does not exist; `Invalid` if a node or another namespace uses the port.
+    pub async fn set_namespace_port(&self, name: &str, port: u16) -> Result<v1::Namespace, Error> {
+        let request = v1::SetNamespacePortRequest {
+            name: name.to_owned(),
+            client_port: port.into(),
+        };
+        read!(self, "SetNamespacePort", set_namespace_port, request)
+    }
+
     /// Deletes a namespace with its keys, leases and snapshot schedule, and ends its watches. The name can be
     /// reused immediately. Deduplicated.
     ///

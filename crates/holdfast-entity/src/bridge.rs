@@ -114,8 +114,12 @@ impl Bridge {
                 Ok(())
             }
             Op::Note => {
-                if let Err(error) = self.note(id, line) {
-                    tracing::debug!(%error, "ignoring a handler's note");
+                match decode("a message or a note of the handler", line) {
+                    Ok(note) => self.note(id, note).unwrap_or_else(|error| {
+                        tracing::debug!(%error, "ignoring a handler's note");
+                    }),
+                    // Its messages would be lost.
+                    Err(error) => self.program.fail(id, error.message),
                 }
                 Ok(())
             }
@@ -289,8 +293,7 @@ impl Bridge {
         }
     }
 
-    fn note(&self, parent: u64, line: &[u8]) -> Result<(), Error> {
-        let note: wire::Note = decode("the note", line)?;
+    fn note(&self, parent: u64, note: wire::Note) -> Result<(), Error> {
         let Origin {
             steps, invocation, ..
         } = &*self.program.origin(parent)?;

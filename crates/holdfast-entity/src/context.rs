@@ -55,6 +55,10 @@ impl Context {
     }
 
     pub(crate) fn into_effects(self) -> Effects {
+        if self.has_rules.get().is_some() {
+            // An earlier attempt may have sent the last messages.
+            self.begin_step();
+        }
         let mut effects = self.effects.into_inner();
         self.steps.return_outbox(&mut effects);
         effects

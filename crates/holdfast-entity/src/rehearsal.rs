@@ -99,6 +99,7 @@ impl Rehearsal {
             let state = self.state.lock();
             return match (&state.unrecorded, state.replay.expected()) {
                 (Some(asked), Some(_)) => Err(state.replay.mismatch(asked)),
+                (None, Some(expected)) if state.replay.expects_changed_message() => Err(expected),
                 (None, Some(expected)) if !state.is_waiting => {
                     Err(format!("the handler timed out, while {expected}"))
                 }

@@ -33,8 +33,12 @@ pub(crate) struct Replay {
     held: BTreeSet<Turn>,
     /// The steps that have changed something, or may have.
     effective: BTreeSet<u32>,
+    /// Whether an earlier run for the request has continued as new, which has committed its effects.
+    is_continued: bool,
     /// The calls whose outcome is unknown.
     open_calls: BTreeSet<u32>,
+    /// The messages that the run has queued with another argument.
+    changed_messages: BTreeSet<u32>,
     /// The sleeps, waits and children, for which a handler waits of its own accord.
     waits: BTreeSet<u32>,
     /// The patches that the run has asked for, and whether it takes their new branches.
@@ -89,7 +93,10 @@ pub(crate) enum Branch {
 
 impl Replay {
     pub(crate) fn new(invocation: &v1::InvocationInfo) -> Replay {
-        let mut replay = Replay::default();
+        let mut replay = Replay {
+            is_continued: invocation.continued,
+            ..Replay::default()
+        };
         for step in &invocation.journal {
             replay.note_step(step);
             for (position, earlier) in step.follows.iter().enumerate() {
@@ -146,6 +153,7 @@ impl Replay {
             return true;
         }
         let namesake = self.unclaimed.get(&key(asked)).and_then(VecDeque::front);
+        self.changed_messages.extend(namesake.map(|step| step.number));
         if let Some(description) = namesake.and_then(|step| self.required.get_mut(&step.number)) {
             *description = format!(
                 "{}, which has left with another argument than this run has given it",
@@ -153,6 +161,12 @@ impl Replay {
             );
         }
         false
+    }
+
+    /// Whether the first step that the run must still ask for is such a message.
+    pub(crate) fn expects_changed_message(&self) -> bool {
+        let first = self.required.first_key_value();
+        first.is_some_and(|(number, _)| self.changed_messages.contains(number))
     }
 
     /// The recorded readings of the clock that the run has not asked for, by their keys.
@@ -292,7 +306,7 @@ impl Replay {
     }
 
     pub(crate) fn has_effects(&self) -> bool {
-        !self.effective.is_empty()
+        self.is_continued || !self.effective.is_empty()
     }
 
     pub(crate) fn has_open_calls(&self) -> bool {

@@ -18,6 +18,10 @@ use std::time::Duration;
 /// The method of a schedule's timer.
 pub(crate) const TICK: &str = "$schedule";
 const MIN_INTERVAL_MS: u64 = 1000;
+/// A tick that is later than this has presumably waited for the previous run.
+const LATE_MS: u64 = 500;
+/// How long it then leaves the entity to its callers, which runs without a gap would starve.
+const PAUSE_MS: u64 = 1000;
 
 /// When a handler runs; see [`Context::set_schedule`](crate::Context::set_schedule).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,8 @@ struct Tick {
     argument: Box<RawValue>,
     /// The time of the next run, in milliseconds since the Unix epoch. The first tick only determines it.
     due_ms: Option<u64>,
+    /// Whether it was late and has paused.
+    has_paused: bool,
 }
 
 fn invalid(message: impl Into<String>) -> Error {
@@ -99,6 +105,7 @@ impl Schedule {
             method: method.to_owned(),
             argument: decode("the argument", argument)?,
             due_ms: Some(u64::MAX),
+            has_paused: false,
         };
         // No later tick is longer than that one.
         check_payload("the schedule with its argument", tick.timer(0)?.payload.len())?;
@@ -148,6 +155,13 @@ pub(crate) fn tick(payload: &[u8], now_ms: u64) -> Result<Effects, HandlerError>
     let mut actions = Vec::new();
     let next_ms = match tick.due_ms {
         Some(due_ms) if now_ms < due_ms && matches!(tick.schedule.0, Rule::Cron { .. }) => Ok(due_ms),
+        Some(due_ms) if now_ms.saturating_sub(due_ms) > LATE_MS && !tick.has_paused => {
+            tick.has_paused = true;
+            return Ok(Effects {
+                actions: vec![tick.timer(PAUSE_MS).map_err(failed)?],
+                ..Effects::default()
+            });
+        }
         Some(due_ms) => {
             actions.push(tick.run());
             tick.schedule.next(due_ms, now_ms)
@@ -156,6 +170,7 @@ pub(crate) fn tick(payload: &[u8], now_ms: u64) -> Result<Effects, HandlerError>
     };
     let next_ms = next_ms.map_err(HandlerError::Failed)?;
     tick.due_ms = Some(next_ms);
+    tick.has_paused = false;
     actions.push(tick.timer(next_ms.saturating_sub(now_ms)).map_err(failed)?);
     Ok(Effects {
         actions,
@@ -184,9 +199,15 @@ mod tests {
         assert_eq!(
             ticks(
                 Schedule::every(Duration::from_secs(10)),
-                [1000, 11_200, 20_990, 95_000]
+                [1000, 11_200, 20_990, 95_000, 96_000]
             ),
-            [(false, 10_000), (true, 9800), (true, 10_010), (true, 6000)]
+            [
+                (false, 10_000),
+                (true, 9800),
+                (true, 10_010),
+                (false, PAUSE_MS),
+                (true, 5000)
+            ]
         );
     }
 

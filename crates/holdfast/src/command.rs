@@ -89,6 +89,10 @@ pub fn run(args: Args) -> Result {
         Command::Config(args) => config::run(args, &output),
         Command::Recipe(args) => on_one_thread(recipe::run(args, &output))?,
         Command::Recover(args) => on_one_thread(recover::run(&args, &output))?,
+        Command::Restore(args) if args.file().is_some() && args.in_place => Err(Failure::usage(
+            "--in-place restores from a repository, not from an etcd snapshot",
+        )
+        .with_hint("import the file into an empty namespace with --as")),
         Command::Restore(args) if args.file().is_some() => {
             on_one_thread(restore::import::run(session(&global, output)?, args))?
         }

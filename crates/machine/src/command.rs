@@ -13,7 +13,9 @@ use bytes::Bytes;
 
 pub use key_ranges::KeyRanges;
 pub use properties::Properties;
-pub use restore::{Restore, RestoreBegin, RestoreFill, RestoreImport, RestoreStep, RestoredLease};
+pub use restore::{
+    Restore, RestoreBegin, RestoreErase, RestoreFill, RestoreImport, RestoreStep, RestoredLease,
+};
 pub use transfer::{
     RawRecord, TransferBegin, TransferClear, TransferCommand, TransferFill, TransferStep, TransferVerify,
 };

@@ -31,7 +31,7 @@ impl Machine {
             let metadata = kv::namespace(view, space)?;
             if metadata.deleted {
                 deleted::check(view, space, &metadata, &mut violations)?;
-            } else {
+            } else if !metadata.restoring().is_some_and(|restore| restore.erasing) {
                 keys::check(view, space, &mut violations)?;
                 leases::check(view, space, &mut violations)?;
                 if let Some(services) = self.services {

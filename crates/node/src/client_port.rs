@@ -10,11 +10,12 @@ mod executor;
 use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use env::{Incoming, NetListener, Signal};
-use futures::StreamExt;
 use futures::future::{Either, OptionFuture};
+use futures::{Stream, StreamExt};
 use hyper::rt::Executor as _;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
@@ -32,6 +33,7 @@ pub(crate) use self::dispatch::{call_routes, dispatch};
 use self::executor::Executor;
 use crate::connections::SILENCE_TIMEOUT;
 use crate::exposure::Access;
+use crate::namespace_ports::{NamespacePort, Routed};
 use crate::tls::{Accepted, Acceptor, STALE_GRACE_PERIOD};
 
 /// The start of the HTTP/2 client preface. No HTTP/1.1 request starts like this.
@@ -65,9 +67,10 @@ const GOAWAY_DELAY: Duration = Duration::from_millis(250);
 /// closes the remaining connections.
 ///
 /// `streams` limits the concurrent requests per connection. Connections are distributed round-robin over one
-/// executor for each of the runtime's `threads`.
+/// executor for each of the runtime's `threads`. `routed` has the connections to the ports of namespaces.
 pub(crate) async fn serve<S>(
     listen: Box<dyn NetListener>,
+    mut routed: impl Stream<Item = Routed> + Unpin,
     acceptor: Acceptor,
     service: S,
     streams: u32,
@@ -86,7 +89,7 @@ pub(crate) async fn serve<S>(
     }
     let draining = CancellationToken::new();
     let mut count = 0;
-    let mut accept = |connection| {
+    let mut accept = |connection, port: Option<Arc<NamespacePort>>| {
         let (http, executor) = &executors[count % executors.len()];
         count += 1;
         let acceptor = acceptor.clone();
@@ -94,7 +97,10 @@ pub(crate) async fn serve<S>(
         let http = http.clone();
         let draining = draining.clone();
         executor.execute(async move {
-            if let Some(accepted) = acceptor.accept(connection).await {
+            if let Some(mut accepted) = acceptor.accept(connection).await {
+                if let Some(port) = port {
+                    port.claim(&mut accepted);
+                }
                 let access = acceptor.access(&accepted);
                 serve_connection(accepted, access, service, http, draining).await;
             }
@@ -105,7 +111,8 @@ pub(crate) async fn serve<S>(
         tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            Some(Ok(connection)) = incoming.next() => accept(connection),
+            Some(Ok(connection)) = incoming.next() => accept(connection, None),
+            Some((connection, port)) = routed.next() => accept(connection, Some(port)),
         }
     }
     // A connection in the accept queue may already carry a request, so it must be served. The listener is
@@ -113,7 +120,7 @@ pub(crate) async fn serve<S>(
     // over, instead of sending a request on a connection that is about to be reset.
     let accept_queued = async {
         while let Some(Ok(connection)) = incoming.next().await {
-            accept(connection);
+            accept(connection, None);
         }
     };
     let _ = timeout(ACCEPT_GRACE_PERIOD, accept_queued).await;
@@ -304,7 +311,15 @@ mod tests {
         let service = tower::service_fn(empty);
         let (result, ()) = tokio::join!(
             send_request(channel),
-            serve(listen, plaintext(), service, 8, 1, shutdown)
+            serve(
+                listen,
+                futures::stream::pending(),
+                plaintext(),
+                service,
+                8,
+                1,
+                shutdown
+            )
         );
         result.expect("the request is served");
     }
@@ -315,7 +330,15 @@ mod tests {
         let address = listen.local_address();
         let shutdown = CancellationToken::new();
         let service = tower::service_fn(empty);
-        let served = tokio::spawn(serve(listen, plaintext(), service, 8, 1, shutdown.clone()));
+        let served = tokio::spawn(serve(
+            listen,
+            futures::stream::pending(),
+            plaintext(),
+            service,
+            8,
+            1,
+            shutdown.clone(),
+        ));
         send_request(channel.clone())
             .await
             .expect("the request is served");

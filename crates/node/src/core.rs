@@ -100,6 +100,8 @@ pub struct Core {
     started_ms: OnceLock<u64>,
     stopping: AtomicBool,
     pub(crate) refusal: Arc<ClientRefusal>,
+    /// Why the ports of some namespaces are not open.
+    pub(crate) port_problems: RwLock<Vec<String>>,
 }
 
 impl Core {
@@ -141,6 +143,7 @@ impl Core {
             started_ms: OnceLock::new(),
             stopping: AtomicBool::new(false),
             refusal: Arc::default(),
+            port_problems: RwLock::default(),
         })
     }
 

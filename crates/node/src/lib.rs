@@ -39,6 +39,7 @@ mod map_index;
 pub mod meta;
 pub mod metrics;
 mod middleware;
+mod namespace_ports;
 mod peer_handler;
 mod peers;
 mod ports;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use env::{BoundSocket, Env, Incoming, NetListener};
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -19,6 +19,7 @@ use crate::fd_limit;
 use crate::http;
 use crate::interceptor::Next;
 use crate::middleware::Middleware;
+use crate::namespace_ports;
 use crate::registry::FeatureParts;
 use crate::request::Requests;
 use crate::require_leader::RequireLeader;
@@ -134,6 +135,7 @@ pub(crate) struct Ports {
     pub(crate) http: String,
     peers: Option<JoinHandle<()>>,
     clients: Option<JoinHandle<()>>,
+    namespaces: Option<JoinHandle<()>>,
     http_task: Option<JoinHandle<()>>,
     startup: Arc<http::Startup>,
     peer_connections: Arc<Connections>,
@@ -203,7 +205,17 @@ impl Ports {
         self.client = listen.local_address();
         let map_source = core.clone();
         let share = move || fd_limit::client_share(fd_limit::current(), map_source.map().partitions.len());
-        let listen = connections::limit(listen, "client", &parts.client_connections, share);
+        let counted = parts.client_connections.clone();
+        let limit = move |listen| connections::limit(listen, "client", &counted, share.clone());
+        let listen = limit(listen);
+        let (sender, mut routed) = tokio::sync::mpsc::channel(1);
+        self.namespaces = Some(tokio::spawn(namespace_ports::run(
+            core.clone(),
+            config.listen.client.clone(),
+            limit,
+            sender,
+            self.shutdown_clients.clone(),
+        )));
         let mut router = std::mem::take(&mut parts.grpc);
         let builtin = [
             proto::v1::FILE_DESCRIPTOR_SET,
@@ -239,6 +251,7 @@ impl Ports {
         parts.http = std::mem::take(&mut parts.http).layer(axum::Extension(local));
         self.clients = Some(tokio::spawn(client_port::serve(
             listen,
+            stream::poll_fn(move |context| routed.poll_recv(context)),
             acceptor(core.tls(), Port::Client, &parts.client_connections),
             service,
             config.limits.streams_per_connection,
@@ -272,7 +285,15 @@ impl Ports {
         let routes = http::router(start.clone());
         let service = tower::service_fn(move |request| client_port::call_routes(routes.clone(), request));
         let acceptor = acceptor(tls, Port::Http, &self.http_connections);
-        let served = client_port::serve(listen, acceptor, service, HTTP_STREAMS, 1, stop.clone());
+        let served = client_port::serve(
+            listen,
+            stream::pending(),
+            acceptor,
+            service,
+            HTTP_STREAMS,
+            1,
+            stop.clone(),
+        );
         self.http_task = Some(tokio::spawn(served));
     }
 
@@ -292,7 +313,7 @@ impl Ports {
 impl Drop for Ports {
     fn drop(&mut self) {
         self.shutdown_peers.cancel();
-        for task in [&self.peers, &self.clients, &self.http_task]
+        for task in [&self.peers, &self.clients, &self.namespaces, &self.http_task]
             .into_iter()
             .flatten()
         {

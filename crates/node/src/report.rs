@@ -80,7 +80,7 @@ impl Core {
             node: self.node.0,
             silent_peers: silent.map(describe).collect(),
             one_way_peers,
-            replica_problems: crate::standing::problems(self),
+            replica_problems: [crate::standing::problems(self), self.port_problems.read().clone()].concat(),
             foreign_peer: fork_guard::recent_call(self).unwrap_or_default(),
             replicas: replicas
                 .iter()

@@ -32,6 +32,7 @@ use crate::client_refusal::ClientRefusal;
 use crate::error::ServerError;
 use crate::metrics::Metrics;
 use crate::status::other_cluster;
+use crate::tls::ClientInfo;
 
 /// The gRPC header that carries the client's timeout.
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -60,7 +61,7 @@ tokio::task_local! {
 struct RequestContext {
     id: Bytes,
     principal: OnceCell<Arc<str>>,
-    /// The `holdfast-namespace` metadata, not yet validated.
+    /// The `holdfast-namespace` metadata or else the namespace of the connection, not yet validated.
     namespace: Option<HeaderValue>,
     /// The `holdfast-session` metadata, not yet validated.
     session: Option<HeaderValue>,
@@ -83,7 +84,7 @@ pub fn set_principal(name: &Arc<str>) {
     let _ = CURRENT.try_with(|current| current.principal.set(name.clone()));
 }
 
-/// The namespace that the current request names in its metadata, or the default namespace.
+/// The namespace that the current request names in its metadata, else that of its connection, else the default one.
 pub fn namespace() -> Result<Cow<'static, str>, Status> {
     match CURRENT.with(|current| current.namespace.clone()) {
         None => Ok(DEFAULT_NAMESPACE.into()),
@@ -268,13 +269,14 @@ impl Requests {
         self.metrics.requests.inc();
         let headers = request.headers();
         let id = client_request_id(headers).unwrap_or_else(|| self.ids.next());
+        let of_connection = || request.extensions().get::<ClientInfo>()?.namespace.as_ref();
         Arrival {
             span: tracing::debug_span!("request", id = display_id(&id), path = request.uri().path()),
             path: request.uri().path_and_query().cloned(),
             rejection: self.check_cluster(headers),
             context: RequestContext {
                 principal: OnceCell::new(),
-                namespace: headers.get(&NAMESPACE).cloned(),
+                namespace: headers.get(&NAMESPACE).or_else(of_connection).cloned(),
                 session: headers.get(&SESSION).cloned(),
                 deadline: server_timeout(headers).map(|time| Instant::now() + time),
                 id,

@@ -20,7 +20,7 @@ use service_machine::guard::action;
 use tokio::time::Instant;
 
 use crate::Operator;
-use crate::resource::{self, FINALIZER, Resource, manages};
+use crate::resource::{self, DeletionPolicy, FINALIZER, Resource, manages};
 use crate::status::{State, Status};
 use crate::tenants::{LABEL, Tenant};
 
@@ -93,6 +93,13 @@ impl Operator {
         let is_deleted = object.metadata.deletion_timestamp.is_some();
         let mut pass = self.begin(object, &old);
         let erases = pass.as_ref().is_ok_and(|pass| pass.resource.erases());
+        if let Ok(pass) = &pass
+            && !is_deleted
+        {
+            // The annotation and the deletion may both arrive before the next pass, so the policy alone holds the resource.
+            let may_erase = pass.resource.spec.deletion_policy == DeletionPolicy::Delete;
+            self.set_finalizer(object, may_erase).await?;
+        }
         let state = match &mut pass {
             Ok(pass) if is_deleted && erases => pass.erase().await,
             _ if is_deleted => None,
@@ -128,9 +135,6 @@ impl Operator {
             }
             self.alias_listeners(object, view, &mut memory.taken_aliases)
                 .await?;
-        }
-        if pass.is_ok() && !is_deleted {
-            self.set_finalizer(object, erases).await?;
         }
         Ok(state)
     }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use rustls::ServerConfig;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::pki_types::ServerName;
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server};
@@ -37,6 +38,22 @@ impl Identity {
             .first()
             .map(crate::pinned::fingerprint)
             .unwrap_or_default()
+    }
+
+    /// Whether a client that asks for `host` accepts its names.
+    pub fn covers(&self, host: &str) -> bool {
+        let leaf = self
+            .key
+            .cert
+            .first()
+            .and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+        let checked = leaf.zip(ServerName::try_from(host).ok());
+        checked.is_some_and(|(leaf, name)| rustls::client::verify_server_name(&leaf, &name).is_ok())
+    }
+
+    /// When it becomes valid, in milliseconds since the Unix epoch.
+    pub fn valid_from_ms(&self) -> u64 {
+        self.certificate.not_before_ms
     }
 
     /// When it expires, in milliseconds since the Unix epoch.

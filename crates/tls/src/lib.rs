@@ -7,6 +7,7 @@
 mod certificate;
 mod connector;
 mod files;
+mod home;
 mod identity;
 mod pinned;
 mod rejection;
@@ -36,6 +37,7 @@ pub use self::certificate::{CONTROLLERS, Certificate};
 pub use self::connector::Connector;
 pub use self::files::certificates_only;
 use self::files::{Check, Loaded, Reloader};
+pub use self::home::Home;
 pub use self::identity::{Identity, SniAcceptor};
 use self::pinned::PinnedVerifier;
 use self::rejection::{explain, linger};

@@ -181,11 +181,11 @@ class OperatorTest(InstalledTest):
         annotate = ["annotate", "hfs", "erased", "--namespace=shop", "holdfast.io/erase=erased"]
         self.assertIn("deletion_protection", self.cluster.attempt(*annotate).stderr)
         self.apply("erased", {**sleeper(volume={}), "deletionPolicy": "Delete"})
-        self.cluster.kubectl(*annotate)
         until(
-            "it is held",
+            "it is held before it has the annotation",
             lambda: self.cluster.get("hfs", "erased", "--namespace=shop")["metadata"].get("finalizers"),
         )
+        self.cluster.kubectl(*annotate)
         self.cluster.kubectl("delete", "hfs", "erased", "--namespace=shop")
         self.assertIn("not found", self.sandbox.run("service", "describe", "shop/erased").stderr)
         selector = "--selector=holdfast.io/service=erased"

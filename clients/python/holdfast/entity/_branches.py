@@ -236,10 +236,10 @@ def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
             branches.note_task(task)
         return task
 
-    def run_watched(*arguments: Any) -> asyncio.Future[Any]:
+    def run_watched(*arguments: Any, **options: Any) -> asyncio.Future[Any]:
         if branches := _running_handler():
             branches.has_used_thread = True
-        return run_in_executor(*arguments)
+        return run_in_executor(*arguments, **options)
 
     def watch_timers(schedule: Callable[..., asyncio.TimerHandle]) -> Callable[..., asyncio.TimerHandle]:
         def schedule_watched(

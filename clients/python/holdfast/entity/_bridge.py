@@ -16,12 +16,15 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Union
 
 from ._errors import EntityError, ErrorKind, error_of, fault
+from ._results import REACTION_ITERATIONS, Results
 from ._values import to_plain
 
+#: The exit status of a command line that `holdfast` does not accept.
+USAGE_STATUS = 2
 #: Holds the largest state and the largest payload, even if every byte is escaped.
 MAX_LINE_BYTES = 8 << 20
-#: The iterations of the event loop in which a result reaches its handler, even through nested `gather`s.
-REACTION_ITERATIONS = 32
+#: Seconds for which a replay holds back the result of a step that an earlier run has abandoned.
+ABANDONED_DELAY = 1
 
 Message = dict[str, Any]
 Invoke = Callable[["Bridge", Message], Coroutine[Any, Any, Message]]
@@ -31,7 +34,8 @@ Execute = Callable[[str, float], Coroutine[Any, Any, Message]]
 Tries = dict["asyncio.Task[Message]", "asyncio.Future[Any]"]
 Seconds = Union[float, timedelta]
 
-ABANDONED = fault(ErrorKind.REJECTED, "the handler has abandoned the step")
+ABANDONED_TEXT = "the handler has abandoned the step"
+ABANDONED = fault(ErrorKind.REJECTED, ABANDONED_TEXT)
 
 encode = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=to_plain).encode
 
@@ -68,7 +72,7 @@ class Bridge:
         inherited: Sequence[int] = (),
     ) -> Bridge:
         binary = os.environ.get("HOLDFAST_BIN") or "holdfast"
-        command = [binary, "entity", "bridge"]
+        command = [binary, "entity", "bridge", "--protocol", "2"]
         if endpoints:
             command += ["--endpoints", endpoints if isinstance(endpoints, str) else ",".join(endpoints)]
         command += ["--", service] if service else []
@@ -93,15 +97,14 @@ class Bridge:
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._steps: dict[int, _RunStep] = {}
         self._handlers: dict[int, tuple[asyncio.Task[None], Message]] = {}
+        #: By handler, and by the requests for its steps.
+        self._results: dict[int, Results] = {}
+        self._results_of: dict[int, Results] = {}
         self._reader = self._loop.create_task(self._read())
 
     async def request(self, op: str, **fields: Any) -> Any:
         """Sends a request and returns the decoded payload of its reply."""
-        if self._reader.done():
-            raise self._ended()
-        number = next(self._ids)
-        self.send(op, number, fields)
-        self._requests[number] = reply = self._loop.create_future()
+        number, reply = self._begin(op, fields)
         try:
             return decode(await reply)
         except asyncio.CancelledError:
@@ -113,11 +116,7 @@ class Bridge:
         self, execute: Execute, context: contextvars.Context, tries: Tries, **fields: Any
     ) -> str:
         """Makes a `run` step, and returns its stored result. Each try is in `tries` while it runs."""
-        if self._reader.done():
-            raise self._ended()
-        number = next(self._ids)
-        self.send("run", number, {"times_itself": True, **fields})
-        self._requests[number] = reply = self._loop.create_future()
+        number, reply = self._begin("run", {"times_itself": True, **fields})
         self._steps[number] = _RunStep(execute, context, tries)
         try:
             return str(await reply)
@@ -142,6 +141,20 @@ class Bridge:
         self._input.close()
         await self._reader
 
+    def _begin(self, op: str, fields: Message) -> tuple[int, asyncio.Future[Any]]:
+        if self._reader.done():
+            raise self._ended()
+        number = next(self._ids)
+        self.send(op, number, fields)
+        self._requests[number] = reply = self._loop.create_future()
+        # A call names its handler together with its position.
+        parent = fields.get("parent", 0)
+        results = self._results.get(parent if isinstance(parent, int) else parent[0])
+        if results is not None:
+            results.expect()
+            self._results_of[number] = results
+        return number, reply
+
     def _flush(self) -> None:
         lines, self._lines = self._lines, []
         if not self._input.is_closing():
@@ -165,26 +178,44 @@ class Bridge:
     def _receive(self, message: Message) -> None:
         op, number = message["op"], message["id"]
         if op == "invoke":
+            self._results[number] = Results(self._loop)
             self._handlers[number] = (self._loop.create_task(self._handle(message)), message)
         elif op == "cancel" and number in self._handlers:
             task, invocation = self._handlers.pop(number)
+            del self._results[number]
             invocation["is_interrupted"] = message.get("quiet")
             task.cancel()
         elif op == "live" and number in self._handlers:
             self._handlers[number][1].pop("patches", None)
         elif op == "ping":
-            self._pong(number, REACTION_ITERATIONS)
+            backlog = max(map(len, self._results.values()), default=0)
+            self._pong(number, (REACTION_ITERATIONS + 1) * (backlog + 1))
         elif op == "clock" and number in self._handlers:
             self._handlers[number][1]["now_ms"] = message["now_ms"]
         elif op == "execute":
             self._execute(number, message["key"], message["timeout_ms"] / 1000)
-        elif op == "reply" and not (reply := self._requests.pop(number)).done():
-            if error := message["error"]:
+        elif op == "reply":
+            self._reply(number, message)
+
+    def _reply(self, number: int, message: Message) -> None:
+        def deliver() -> None:
+            if (reply := self._requests.pop(number)).done():
+                return
+            if error:
                 reply.set_exception(
                     error_of(ErrorKind(error["kind"]), error["message"], error.get("class_info", ""))
                 )
             else:
                 reply.set_result(message["payload"])
+
+        error = message["error"]
+        if (results := self._results_of.pop(number, None)) is None:
+            deliver()
+        elif error and error["message"] == ABANDONED_TEXT:
+            # It has lost a race, and must not win that in a replay.
+            self._loop.call_later(ABANDONED_DELAY, results.add, deliver)
+        else:
+            results.add(deliver)
 
     def _execute(self, number: int, key: str, timeout: float) -> None:
         reply = self._requests[number]
@@ -223,7 +254,10 @@ class Bridge:
             self.send("done", invocation["id"], await self._invoke(self, invocation))
         finally:
             self._handlers.pop(invocation["id"], None)
+            self._results.pop(invocation["id"], None)
 
     def _ended(self) -> EntityError:
         message = f"`holdfast entity bridge` has ended with status {self._child.returncode}"
+        if self._child.returncode == USAGE_STATUS:
+            message += "; if it does not know --protocol, it is older than this package and needs an upgrade"
         return EntityError(message, ErrorKind.UNAVAILABLE)

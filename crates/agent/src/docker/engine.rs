@@ -112,6 +112,7 @@ impl Engine {
     async fn client(&self) -> Result<&Docker> {
         let connect = || async {
             let client = Docker::connect_with_unix(&self.socket, TIMEOUT_SECONDS, API_DEFAULT_VERSION)?;
+            let client = client.with_request_modifier(super::registry::with_url_safe_credentials);
             client.negotiate_version().await
         };
         Ok(self.client.get_or_try_init(connect).await?)

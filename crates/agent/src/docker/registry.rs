@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use bollard::auth::DockerCredentials;
 use serde::Deserialize;
 
@@ -76,9 +76,33 @@ pub fn credentials(image: &str, secret: &[u8]) -> Result<Option<DockerCredential
     }))
 }
 
+/// bollard encodes credentials in standard base64. The engine reads the URL-safe alphabet, and pulls anonymously if that fails.
+pub fn with_url_safe_credentials<B>(mut request: hyper::Request<B>) -> hyper::Request<B> {
+    if let Some(value) = request.headers_mut().get_mut("x-registry-auth")
+        && let Ok(json) = STANDARD.decode(&*value)
+    {
+        *value = URL_SAFE
+            .encode(json)
+            .parse()
+            .expect("base64 is valid in a header");
+    }
+    request
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credentials_reach_the_engine_in_its_alphabet() {
+        let json = r#"{"password":"~~~???>>>"}"#;
+        let request = hyper::Request::builder().header("X-Registry-Auth", STANDARD.encode(json));
+        let request = with_url_safe_credentials(request.body(()).unwrap());
+        assert_eq!(
+            URL_SAFE.decode(&request.headers()["X-Registry-Auth"]).unwrap(),
+            json.as_bytes()
+        );
+    }
 
     fn user(image: &str, secret: &str) -> Result<(String, String), String> {
         let found = credentials(image, secret.as_bytes())?.expect("the secret is not empty");

@@ -47,6 +47,11 @@ impl Issuer {
         self.authority.cert()
     }
 
+    /// The CA, for certificates that are not renewed.
+    pub(super) fn authority(&self) -> &Authority {
+        &self.authority
+    }
+
     /// The issuing key, in PEM.
     pub(super) fn key(&self) -> &str {
         self.authority.key()

@@ -77,6 +77,8 @@ pub(super) fn rules() -> Vec<Rule> {
             on_namespace(Write, &r.name, &format!(", quota {}", r.quota_bytes))
         })
         .audited(),
+        change!("SetNamespacePort", SetNamespacePortRequest, Write Cluster,
+            |r| "namespace {:.128}, port {}", r.name, r.client_port),
         Rule::by_request("DeleteNamespace", |r: v1::DeleteNamespaceRequest| on_namespace(Delete, &r.name, "")).audited(),
     ]);
     rules

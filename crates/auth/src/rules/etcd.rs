@@ -127,7 +127,9 @@ fn maintenance() -> Vec<Rule> {
         root("Defragment"),
         root("Hash"),
         root("HashKV"),
-        root("Snapshot").audited().observing(),
+        Rule::requiring("Snapshot", Requirement::EtcdOwner)
+            .audited()
+            .observing(),
         root("MoveLeader").audited(),
         root("Downgrade"),
     ]

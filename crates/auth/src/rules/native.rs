@@ -296,7 +296,11 @@ fn snapshots() -> Vec<Rule> {
         ],
     );
     let restore = |r: v1::RestoreNamespaceRequest| {
-        let demand = Demand::about(format!("namespace {} as {}", r.namespace, r.new_name));
+        let demand = Demand::about(if r.in_place {
+            format!("namespace {} in place", r.namespace)
+        } else {
+            format!("namespace {} as {}", r.namespace, r.new_name)
+        });
         let namespace = if r.new_name.is_empty() {
             r.namespace
         } else {
@@ -393,6 +397,7 @@ fn certificates() -> Vec<Rule> {
     vec![
         change!("CreateJoinToken", CreateJoinTokenRequest, Write Access, |r| "{} {}, hosts {:?}", r.kind, r.name, r.hosts),
         change!("CreateHostToken", CreateHostTokenRequest, Write Access, |r| "roles {:?}, name {:?}, {} uses", r.roles, r.name, r.uses),
+        change!("IssueForNamespace", NamespaceCertificateRequest, Write Access, |r| "namespace {:.128}", r.namespace),
         Rule::public("Join"),
         Rule::public("JoinHost"),
         Rule::public("Renew"),

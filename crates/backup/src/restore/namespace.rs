@@ -208,6 +208,11 @@ impl FetchedNamespace {
         self.copy.metadata()
     }
 
+    /// The token in this restore's commands.
+    pub(crate) fn token(&self) -> u64 {
+        self.copy.abort().token
+    }
+
     /// Returns the command that aborts this restore.
     pub fn abort_command(&self) -> Restore {
         self.copy.abort()

@@ -224,10 +224,11 @@ impl Search<'_> {
             let stay = source.at(left_ms.unwrap_or(0).min(reach_ms).max(from_ms));
             let records = self.workspace.open(&stay, partition).await?;
             let metadata = kv::namespace(&*records, space).map_err(read_error(partition))?;
-            let before = if metadata.restoring().is_some() {
-                1
-            } else {
-                metadata.revision
+            let before = match metadata.restoring() {
+                // The keys of this revision are gone or incomplete, so only an older set leads to it.
+                Some(restore) if restore.in_place => metadata.revision + 1,
+                Some(_) => 1,
+                None => metadata.revision,
             };
             if before == self.revision {
                 let source = source.at(since_ms);

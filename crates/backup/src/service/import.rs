@@ -190,6 +190,6 @@ pub fn to_api(step: RestoreStep, auth: &mut Option<v1::ImportedAuth>) -> Step {
         }),
         RestoreStep::Publish(_) => Step::Publish(v1::ImportEnd {}),
         RestoreStep::Abort(_) => Step::Abort(v1::ImportEnd {}),
-        RestoreStep::Begin(_) => unreachable!("an import starts with `Import`"),
+        RestoreStep::Begin(_) | RestoreStep::Erase(_) => unreachable!("an import starts with `Import`"),
     }
 }

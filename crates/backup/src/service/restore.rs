@@ -1,4 +1,5 @@
-//! `Snapshots.RestoreNamespace`: restores a namespace or a service into the running cluster under a new name.
+//! `Snapshots.RestoreNamespace`: restores a namespace or a service into the running cluster under a new name, or a
+//! namespace [`in_place`].
 //!
 //! ```text
 //! find the set --> download the partition's snapshot, and replay the archive --> write its records through the target's Raft log
@@ -10,6 +11,8 @@
 //! Every command carries the restore's token and a sequence number, which makes retries safe. The leftovers
 //! of an interrupted restore are removed by the next restore to the same name, or by the partition's leader
 //! after a timeout. See `docs/design/restore.md`.
+
+mod in_place;
 
 use std::io;
 use std::sync::Arc;
@@ -63,6 +66,7 @@ enum Stage {
     Fetch(Box<RestoreSource>, u64),
     Wait(Fetching),
     Fill(Box<FetchedNamespace>, KeySpace),
+    Replace(in_place::Replacement),
     /// Copies a service's entities. It holds the last step that was applied.
     Import(Box<FetchedNamespace>, KeySpace, Import),
     Done,
@@ -76,9 +80,13 @@ struct Fetching {
 /// See `Snapshots.RestoreNamespace`.
 pub(super) fn restore(
     service: &Service,
-    request: v1::RestoreNamespaceRequest,
+    mut request: v1::RestoreNamespaceRequest,
     initiator: Initiator,
 ) -> Result<RpcStream<v1::NamespaceRestore>, ServerError> {
+    if request.in_place {
+        in_place::validate(&request)?;
+        request.new_name.clone_from(&request.namespace);
+    }
     if let Some(text) =
         validate_names(&request.namespace, &request.new_name).or_else(|| validate_point(&request))
     {
@@ -147,6 +155,14 @@ async fn next(
         Stage::Fetch(source, size_bytes) => call.fetch(*source, size_bytes)?,
         Stage::Wait(fetching) => call.wait(fetching).await?,
         Stage::Fill(fetched, space) => call.fill(*fetched, space).await?,
+        Stage::Replace(replacement) if replacement.is_running() => {
+            replacement.report(&mut call.progress).await;
+            Stage::Replace(replacement)
+        }
+        Stage::Replace(replacement) => {
+            replacement.finish(&mut call.progress).await?;
+            Stage::Done
+        }
         Stage::Import(fetched, space, previous) => call.import(*fetched, space, previous).await?,
         Stage::Done => return Ok(None),
     };
@@ -163,7 +179,9 @@ fn read_error(error: io::Error) -> Status {
 
 impl RestoreCall {
     async fn find(&mut self) -> Result<Stage, Status> {
-        self.check_target_empty().await?;
+        if !self.request.in_place {
+            self.check_target_empty().await?;
+        }
         let snapshotter = self.snapshotter.clone();
         let request = self.request.clone();
         let env = self.service.core().env().clone();
@@ -297,6 +315,13 @@ impl RestoreCall {
         }
         self.progress.keys = fetched.metadata().keys;
         "filling".clone_into(&mut self.progress.state);
+        if self.request.in_place {
+            // A namespace that has been deleted is restored like a new one, with its users and secrets.
+            match self.service.core().find_key_space(&self.request.namespace).await {
+                Err(ServerError::UnknownNamespace { .. }) => {}
+                found => return Ok(Stage::Replace(in_place::start(self, fetched, found?))),
+            }
+        }
         let space = create_target(&self.service, &self.request.new_name, fetched.settings).await?;
         Ok(Stage::Fill(Box::new(fetched), space))
     }
@@ -383,15 +408,10 @@ impl RestoreCall {
         fetched: FetchedNamespace,
         space: &KeySpace,
     ) -> Result<Option<FetchedNamespace>, Status> {
-        let blocking = self.service.core().env().blocking;
-        let reading = self.snapshotter.spawn(fetched.next_command(blocking));
-        let (mut fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
-        let Some(step) = step else { return Ok(None) };
-        let restored = match &step.step {
-            Some(RestoreStep::Fill(fill)) => fill.records.len() as u64,
-            _ => 0,
+        let written = write_step(self.service.core(), &self.snapshotter, fetched, space).await?;
+        let Some((mut fetched, restored)) = written else {
+            return Ok(None);
         };
-        propose_step(self.service.core(), space, step).await?;
         // The first step has reserved the target.
         access::copy(
             &self.service.auth,
@@ -402,6 +422,24 @@ impl RestoreCall {
         self.progress.keys_restored += restored;
         Ok(Some(fetched))
     }
+}
+
+/// Writes the next command and returns its number of keys, or `None` after the last.
+async fn write_step(
+    core: &Core,
+    snapshotter: &Snapshotter,
+    fetched: FetchedNamespace,
+    space: &KeySpace,
+) -> Result<Option<(FetchedNamespace, u64)>, Status> {
+    let reading = snapshotter.spawn(fetched.next_command(core.env().blocking));
+    let (fetched, step) = reading.await.map_err(stopping_status)?.map_err(read_error)?;
+    let Some(step) = step else { return Ok(None) };
+    let keys = match &step.step {
+        Some(RestoreStep::Fill(fill)) => fill.records.len() as u64,
+        _ => 0,
+    };
+    propose_step(core, space, step).await?;
+    Ok(Some((fetched, keys)))
 }
 
 /// Creates the target of a restore unless a user or an earlier restore already has, and returns its key space.

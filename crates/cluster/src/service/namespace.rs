@@ -7,7 +7,7 @@ use std::time::Duration;
 use machine::command::{Body, NamespaceSettings};
 use machine::outcome::{Empty, RefusalKind};
 use machine::query::{NamespaceInfo, QueryKind, QueryResult};
-use machine::record::meta::{Change, ClusterMap, DeleteNamespace, Namespace, service_of};
+use machine::record::meta::{Change, ClusterMap, DeleteNamespace, Namespace, SetClientPort, service_of};
 use machine::{Command, Query};
 use node::MetaWriter;
 use node::meta::allocated;
@@ -34,6 +34,8 @@ pub(super) fn describe(namespace: &Namespace, map: &ClusterMap) -> v1::Namespace
         quota_bytes: settings.quota_bytes,
         retain_revisions: settings.retain_revisions,
         retain_ms: settings.retain_ms,
+        client_port: namespace.client_port,
+        client_addresses: map.namespace_addresses(namespace),
         ..v1::Namespace::default()
     }
 }
@@ -154,6 +156,7 @@ pub(super) async fn put(
     // settings even after a later update.
     let written = Namespace {
         id: put.id as u32,
+        client_port: known.map_or(0, |known| known.client_port),
         ..namespace
     };
     let mut described = describe(&written, &core.map());
@@ -180,6 +183,32 @@ async fn configure(core: &Core, id: u32, name: &str) -> Result<(), ServerError> 
     };
     core.propose(space.partition, configure).await?;
     Ok(())
+}
+
+/// Implements `Cluster.SetNamespacePort`.
+pub(super) async fn set_port(
+    meta: &MetaWriter,
+    request: v1::SetNamespacePortRequest,
+) -> Result<v1::Namespace, ServerError> {
+    let core = &meta.core;
+    reject_service_name(&request.name)?;
+    core.read_map().await?;
+    let change = SetClientPort {
+        namespace: request.name.clone(),
+        port: request.client_port,
+    };
+    if let Some(conflict) = core.map().client_port_conflict(&change) {
+        let text = format!("cannot use port {}: {conflict}", change.port);
+        return Err(ServerError::Invalid { text });
+    }
+    meta.change(Change::SetClientPort(change), None).await?;
+    wait_for_map_propagation(core).await;
+    let map = core.map();
+    let found = map.namespaces.iter().find(|known| known.name == request.name);
+    let found = found.ok_or(ServerError::UnknownNamespace { name: request.name })?;
+    let mut described = describe(found, &map);
+    add_stats(core, std::slice::from_mut(&mut described)).await;
+    Ok(described)
 }
 
 /// Implements `Cluster.DeleteNamespace`.

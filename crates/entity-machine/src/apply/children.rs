@@ -91,6 +91,7 @@ impl Edit<'_, '_, '_> {
             self.invocation(name, id)?.waits.push(Wait {
                 step: step.number,
                 target: step.target.clone(),
+                is_child: true,
             });
             return Ok(());
         };
@@ -190,6 +191,8 @@ impl Edit<'_, '_, '_> {
             chain: open.chain,
             is_durable: open.is_durable,
             is_keyed: true,
+            is_continued: true,
+            has_posts: true,
             state_hash: entity.state_hash(),
             cancellation: cancellation as i32,
             opened_ms: clock_ms,

@@ -83,6 +83,10 @@ impl Store<'_, '_> {
     }
 
     fn apply_update(&mut self, member: u64, update: &Update) -> Result<UpdateResult, Rejection> {
+        // A controller that does not know this action passes it on, and all replicas must then reject it.
+        if !self.has_schedules && update.continues() {
+            return reject(UpdateStatus::Invalid, "unknown kind of action");
+        }
         let name = &update.entity;
         let kind = name.split_once('/').map_or("", |(kind, _)| kind);
         let newest_schema = self.usage.schemas.get(kind).copied();
@@ -154,8 +158,11 @@ impl Store<'_, '_> {
         let ended = update
             .invocation
             .iter()
-            .filter(|update| update.response.is_some())
-            .map(|update| update.id);
+            .filter(|update| update.response.is_some() || !update.actions.is_empty())
+            .map(|update| match &update.start {
+                Some(start) if !update.actions.is_empty() => start.message,
+                _ => update.id,
+            });
         let ids: Vec<u64> = ended.chain(update.consumed.iter().copied()).collect();
         if let ([id], Rejection::Update(_, text)) = (&ids[..], &rejection)
             && update.responses.is_empty()

@@ -266,6 +266,7 @@ impl Edit<'_, '_, '_> {
         open.journal_bytes += asked.encoded_len() as u64;
         open.progress_ms = clock_ms;
         open.has_signals |= step.kind().needs_signals();
+        open.has_posts |= step.kind().has_action();
         if has_signals && can_fail {
             open.is_shielded = !step.is_cancellable;
         }
@@ -310,6 +311,7 @@ impl Edit<'_, '_, '_> {
                 None => waits.push(Wait {
                     step: step.number,
                     target: step.target.clone(),
+                    is_child: false,
                 }),
             }
         }
@@ -359,12 +361,13 @@ impl Edit<'_, '_, '_> {
                 format!("{} has no such invocation", link.entity),
             );
         };
-        open.waits.retain(|wait| wait.step != link.number);
+        let was_awaited = open.waits.extract_if(.., |wait| wait.step == link.number).count() > 0;
+        let is_left_behind = step.kind() == StepKind::Child && !was_awaited;
         if open.full_at.is_none_or(|full_at| link.number > full_at) {
             open.journal_bytes += result.len() as u64;
         }
         open.progress_ms = open.progress_ms.max(clock_ms);
-        if open.cancellation() == Cancellation::Forwarded && step.callee != 0 {
+        if open.cancellation() == Cancellation::Forwarded && step.callee != 0 && !is_left_behind {
             if Outcome::read(&result).error.is_some() {
                 open.set_cancellation(Cancellation::Delivered);
             } else if open.waits.is_empty() {

@@ -18,7 +18,7 @@ impl Edit<'_, '_, '_> {
     pub(super) fn rewind(&mut self, name: &str, id: u64) -> Result<(), Rejection> {
         let journal = self.journal(name, id)?;
         let open = self.invocation(name, id)?;
-        let is_message = !open.is_call && open.cancellation() == Cancellation::None;
+        let is_message = !open.is_call && !open.is_continued && open.cancellation() == Cancellation::None;
         if !open.is_durable {
             let failures: Vec<u32> = journal
                 .iter()

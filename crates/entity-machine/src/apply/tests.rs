@@ -126,6 +126,7 @@ impl App {
             messages: true,
             journals: true,
             signals: true,
+            children: true,
             ..LoadOne::default()
         }];
         self.query(EntityQueryKind::Load(Load { member: 1, entities }))

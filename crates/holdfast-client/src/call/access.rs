@@ -172,6 +172,24 @@ impl Client {
         read!(self, "Certificates.JoinHost", join_host, request)
     }
 
+    /// Issues a client certificate that selects one namespace and allows its keys. A retry issues a second one.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if the namespace does not exist; `Refused` if the controller has no issuing key.
+    pub async fn issue_for_namespace(
+        &self,
+        request: v1::NamespaceCertificateRequest,
+    ) -> Result<v1::IssuedCertificate, Error> {
+        type Stub = CertificatesClient<PinnedChannel>;
+        read!(
+            self,
+            "Certificates.IssueForNamespace",
+            issue_for_namespace,
+            request
+        )
+    }
+
     /// Reports a process's certificate, and returns its renewal if one is due. Idempotent.
     pub async fn renew_certificate(
         &self,

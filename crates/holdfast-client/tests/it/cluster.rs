@@ -177,6 +177,7 @@ impl Cluster for Fake {
     }
 
     refuse! {
+        set_namespace_port(v1::SetNamespacePortRequest) -> v1::Namespace;
         move_slots(v1::MoveSlotsRequest) -> v1::SlotMove;
         list_slot_moves(v1::ListSlotMovesRequest) -> v1::ListSlotMovesResponse;
         cancel_slot_move(v1::CancelSlotMoveRequest) -> v1::SlotMove;

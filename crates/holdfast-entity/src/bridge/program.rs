@@ -113,6 +113,14 @@ impl Program {
             let _ = running.done.send(result);
         }
     }
+
+    /// Fails a handler whatever it returns.
+    pub(super) fn fail(&self, id: u64, message: String) {
+        if let Some(running) = self.running.lock().remove(&id) {
+            let _ = self.output.try_send(Output::Cancel { id, quiet: true }.line());
+            let _ = running.done.send(Err(HandlerError::Failed(message)));
+        }
+    }
 }
 
 /// Cancels an invocation if it is dropped before the program has finished it.

@@ -266,6 +266,7 @@ impl Actor {
             messages,
             journals: true,
             signals: true,
+            children: true,
             first_step: 0,
             requests: repeated.map(|call| identify(&call.request)).collect(),
         };

@@ -295,7 +295,7 @@ impl Journal {
             }
         };
         v1::JournalStep {
-            cancelable: !self.state.lock().has_seen_error,
+            cancelable: self.is_cancellable(),
             last_try: tries + 1 >= attempts.unwrap_or_else(default),
             ..asked.clone()
         }

@@ -71,6 +71,7 @@ impl Runtime {
                 entity: name.clone(),
                 journals: true,
                 signals: true,
+                children: true,
                 ..Default::default()
             };
             let loaded = self.shared.store.load(request).await?;

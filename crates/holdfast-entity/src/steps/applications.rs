@@ -48,7 +48,7 @@ impl Steps {
             let backoff = v1::JournalStep {
                 kind: Kind::JournalBackoff.into(),
                 delay_ms: retry_delay_ms(tries),
-                cancelable: true,
+                cancelable: matches!(self, Steps::Cluster(_, journal) if journal.is_cancellable()),
                 ..asked.clone()
             };
             match self {

@@ -2,10 +2,10 @@
 
 use super::Run;
 use super::records::Request;
-use crate::Error;
 use crate::error::{Outcome, to_response};
 use crate::steps::{Post, check_message, ended};
 use crate::v1::{self, EntityActionKind as Action, JournalStepKind as Kind};
+use crate::{Error, ErrorKind};
 
 impl Run {
     pub(crate) fn queue_message(&self, post: Post) {
@@ -89,6 +89,16 @@ impl Run {
             self.send_outbox()?;
             let _waiting = self.open(|task| &mut task.waiting);
             let outcome = self.deliver_until_ended(&(step.target, step.request_id)).await;
+            if let Err(error) = &outcome
+                && matches!(error.kind, ErrorKind::Failed | ErrorKind::Unimplemented)
+            {
+                let text = format!(
+                    "its child has failed and would be parked first, which a parent cannot catch: {error}"
+                );
+                self.journal.lock().mismatch.get_or_insert(text);
+                self.diverged.notify_one();
+                std::future::pending::<()>().await;
+            }
             self.journal.lock().end(step.number, &outcome);
             outcome
         };

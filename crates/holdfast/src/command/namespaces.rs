@@ -1,6 +1,7 @@
-//! `holdfast namespace`: list, create, set, rate-limit, host-names, allow, move, delete.
+//! `holdfast namespace`: list, create, set, credentials, rate-limit, host-names, allow, move, delete.
 
 mod allow;
+mod credentials;
 mod delete;
 mod host_names;
 mod rate_limit;
@@ -23,9 +24,11 @@ Examples:
   holdfast namespace                                    list namespaces
   holdfast namespace create team-a --quota 1GiB
   holdfast namespace set team-a --retain-revisions 10000 --retain 30m
+  holdfast namespace credentials team-a --dir team-a    a certificate for its etcd clients
   holdfast namespace delete team-a                      delete it with all its keys
 
-etcd clients select a namespace with the request metadata `holdfast-namespace`. The default is `default`.")]
+An etcd request goes to the namespace in its metadata `holdfast-namespace`, else to that of its port, else to that of its
+certificate, else to `default`.")]
 pub struct Args {
     #[command(subcommand)]
     pub command: Option<Namespaces>,
@@ -54,13 +57,19 @@ Examples:
     #[command(after_help = "\
 Examples:
   holdfast namespace set team-a --quota 2GiB
+  holdfast namespace set team-a --client-port 3001
   holdfast namespace set team-a --retain-revisions 10000 --retain 30m")]
     Set {
         /// Namespace name
         name: String,
         #[command(flatten)]
         settings: Settings,
+        /// Port on which every controller sends etcd requests to this namespace; 0 removes it
+        #[arg(long, value_name = "PORT")]
+        client_port: Option<u16>,
     },
+    /// Write a client certificate that selects a namespace and allows only its keys
+    Credentials(credentials::Args),
     /// List, set or remove request rate limits
     RateLimit(rate_limit::Args),
     /// Show or change the host names that a namespace's services may claim
@@ -152,12 +161,22 @@ pub async fn run(session: Session, args: Args) -> Result {
         }
         Namespaces::Allow(args) => allow::run(&session, args).await,
         Namespaces::HostNames(args) => host_names::run(&session, args).await,
-        Namespaces::Set { name, settings } => {
+        Namespaces::Credentials(args) => credentials::run(&session, args).await,
+        Namespaces::Set {
+            name,
+            settings,
+            client_port,
+        } => {
             let all = session.call(session.cluster.namespaces()).await?;
             let Some(old) = all.into_iter().find(|old| old.name == name) else {
                 return Err(Failure::failed(format!("namespace {name:?} does not exist"))
                     .with_hint(format!("create it: holdfast namespace create {name}")));
             };
+            if let Some(port) = client_port {
+                session
+                    .call(session.cluster.set_namespace_port(&name, port))
+                    .await?;
+            }
             let now = NewNamespace {
                 name: old.name,
                 quota_bytes: old.quota_bytes,
@@ -196,7 +215,10 @@ impl Settings {
 
 async fn put(session: &Session, new: NewNamespace, what: &str) -> Result {
     let done = session.call(session.cluster.put_namespace(new)).await?;
-    let text = format!("namespace {} {what} in partition {}", done.name, done.partition);
+    let mut text = format!("namespace {} {what} in partition {}", done.name, done.partition);
+    if !done.client_addresses.is_empty() {
+        text += &format!("\nits etcd endpoints: {}", done.client_addresses.join(","));
+    }
     session.output.done(&to_json(&done), text)
 }
 
@@ -204,6 +226,7 @@ fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
     let has_reasons = namespaces
         .iter()
         .any(|namespace| !namespace.unavailable.is_empty());
+    let has_ports = namespaces.iter().any(|namespace| namespace.client_port != 0);
     let rows = namespaces.iter().map(|namespace| {
         let usage = |known: Text| {
             if namespace.unavailable.is_empty() {
@@ -236,6 +259,10 @@ fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
                 time(namespace.retain_ms)
             }),
         ];
+        row.extend(has_ports.then(|| match namespace.client_port {
+            0 => cell("-"),
+            port => cell(port),
+        }));
         row.extend(has_reasons.then(|| cell(&namespace.unavailable)));
         row
     });
@@ -251,6 +278,7 @@ fn table(output: &Output, namespaces: &[v1::Namespace]) -> String {
         "QUOTA",
         "RETAIN",
     ];
+    header.extend(has_ports.then_some("PORT"));
     header.extend(has_reasons.then_some("REASON"));
     output.table(&header, rows.collect())
 }

@@ -23,7 +23,8 @@ use std::sync::Arc;
 use types::ClusterId;
 
 #[derive(clap::Args, Debug)]
-#[command(group(clap::ArgGroup::new("from_or_as").args(["from", "new_name"]).multiple(true)))]
+#[command(group(clap::ArgGroup::new("from_or_as").args(["from", "new_name", "in_place"]).multiple(true)))]
+#[command(group(clap::ArgGroup::new("point").args(["to", "to_revision", "at", "set"]).multiple(true)))]
 #[command(after_help = "\
 Examples:
   holdfast restore --from file:///backup/holdfast --dry-run            show what would be restored
@@ -35,6 +36,7 @@ Examples:
   holdfast restore --namespace team-a --as team-a-before               restore a namespace into the running cluster
   holdfast restore --namespace team-a --as team-a-before --to 2026-03-01T12:30:14
   holdfast restore --namespace team-a --as team-a-before --to-revision 5120
+  holdfast restore --namespace team-a --in-place --to 2026-03-01T12:30:14
   holdfast restore --namespace team-a/web --as team-a/web-before       restore a service (always NAMESPACE/NAME)
   holdfast restore --from etcd.db --data-dir /var/lib/holdfast         import an etcd snapshot as a new cluster
   holdfast restore --from etcd.db --as team-a                          import it into the running cluster
@@ -50,6 +52,9 @@ With --namespace, a controller in --endpoints restores one namespace under an un
 with their remaining TTL, and its etcd users and secrets, but not its sessions. Requests to it are rejected until the
 restore completes. A restored service keeps its desired state and gets new instances. --from defaults to the cluster's
 own repository; any other must be reachable from the controller. Ctrl-C aborts the restore.
+
+--in-place replaces the keys and leases of the namespace itself, which keeps its settings, credentials, users and secrets.
+It serves clients until the download has ended. After that, Ctrl-C does not stop the restore.
 
 A file in --from is a snapshot that `etcdctl snapshot save` took of etcd 3.4, etcd 3.5 or Holdfast. Its keys, leases,
 users and roles are preserved, and its revision jumps forward. It becomes the namespace `default` of a new cluster, or
@@ -105,6 +110,9 @@ pub struct Args {
     /// Name of the restored namespace or service
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
+    /// Replace the keys of the namespace itself; needs --to, --to-revision, --at or --set
+    #[arg(long, requires_all = ["namespace", "point"], conflicts_with = "new_name")]
+    pub in_place: bool,
     /// Show what would be restored without restoring it
     #[arg(long)]
     dry_run: bool,
@@ -156,10 +164,10 @@ impl Args {
             let text = "--partitions, --keep-revisions, --bump-revision and --skip-hash-check need an existing etcd snapshot file in --from";
             return Err(Failure::usage(text));
         }
-        if self.namespace.is_some() != self.new_name.is_some() {
+        if self.namespace.is_some() != (self.new_name.is_some() || self.in_place) {
             return Err(
                 Failure::usage(format!("{url} is not an existing etcd snapshot file"))
-                    .with_hint("to restore from a repository, give both --namespace and --as"),
+                    .with_hint("to restore from a repository, give --namespace with --as or --in-place"),
             );
         }
         Ok(url)

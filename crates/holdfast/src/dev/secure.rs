@@ -55,6 +55,7 @@ pub fn connection(plan: &Plan, name: &str) -> Context {
 /// Turns on TLS, authorization and encryption in a node's configuration.
 pub fn configure(plan: &Plan, node: &NodePlan, config: &mut Config) {
     let TlsFiles { ca, cert, key } = files(plan, &node.name());
+    config.tls.ca_key = ca.as_ref().map(|ca| ca.with_extension("key"));
     config.tls.ca = ca;
     config.tls.cert = cert;
     config.tls.key = key;

@@ -88,7 +88,7 @@ pub(super) fn clear(
 }
 
 /// Removes up to `limit` records of the kinds from `first` to `last`, or fewer if they are large.
-fn remove_records(
+pub(super) fn remove_records(
     context: &Context<'_>,
     space: Space,
     first: Kind,

@@ -90,6 +90,7 @@ pub(super) fn meta(context: &mut Context<'_>, command: &MetaCommand) -> Result<C
         Change::RemoveDestroyedNode(request) => edit.remove_destroyed_node(request),
         Change::ClaimRoutes(request) => edit.claim_routes(request),
         Change::AllowHostNames(request) => edit.allow_host_names(request),
+        Change::SetClientPort(request) => edit.set_client_port(request),
         Change::SetAllowances(request) => edit.set_allowances(request),
         Change::PutSite(site) => edit.put_site(site),
         Change::SetSiteDraining(request) => edit.set_site_draining(request),

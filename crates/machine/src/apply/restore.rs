@@ -3,7 +3,8 @@
 //! A key space is too large for one log entry, but clients must never see part of it. The restore is
 //! therefore a sequence of numbered steps (produced by [`crate::restore::SpaceCopy`]), and the key space
 //! rejects clients until the last one. Only the latest version of each key is restored, and all earlier
-//! history counts as compacted. An [`import`] takes the same steps, but keeps the history.
+//! history counts as compacted. An [`import`] takes the same steps, but keeps the history. A restore
+//! [`in_place`] first erases the key space.
 //!
 //! ```text
 //! empty --Begin--> restoring --Fill...--> --Publish--> open
@@ -12,11 +13,12 @@
 //!
 //! Invariants:
 //!
-//! - A restore never modifies an open key space, except that `Begin` reserves an empty one.
+//! - A restore never modifies an open key space, except that `Begin` reserves an empty one and `Erase` closes any.
 //! - Steps apply once and in order. A repeated step has no effect.
 //! - The token fences out the steps of an aborted or superseded restore.
 
 mod import;
+mod in_place;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -41,6 +43,7 @@ pub(crate) fn check_open(metadata: &Namespace) -> Result<(), Refusal> {
     }
     match metadata.restoring() {
         None => Ok(()),
+        Some(restored) if restored.in_place => Err(in_place::refused(restored)),
         Some(restored) => Err(refusal_with_detail(
             RefusalKind::Restoring,
             "namespace is being restored from a snapshot; retry when the restore completes",
@@ -65,12 +68,15 @@ pub(super) fn restore(
         .filter(|progress| progress.token == request.token && progress.token != 0);
     let next = progress.map_or(0, |progress| progress.steps);
     match (progress, step) {
-        (Some(progress), RestoreStep::Abort(_)) if !progress.published => {
+        (_, RestoreStep::Erase(erase)) => {
+            return in_place::erase(context, space, metadata, request.token, erase);
+        }
+        (Some(progress), RestoreStep::Abort(_)) if !progress.published && !progress.in_place => {
             abort(context, space, metadata, progress)
         }
         (_, RestoreStep::Abort(_)) => {}
         (Some(_), _) if request.number < next => {}
-        (Some(progress), _) if request.number == next && !progress.published => {
+        (Some(progress), _) if request.number == next && !progress.published && !progress.erasing => {
             apply_step(context, space, metadata, progress, step)?;
         }
         (None, RestoreStep::Begin(_) | RestoreStep::Import(_))
@@ -108,6 +114,14 @@ fn apply_step(
     step: &RestoreStep,
 ) -> Result<(), CommandError> {
     match step {
+        RestoreStep::Begin(request) if restored.in_place && restored.steps == 0 => {
+            // The key space was closed for this restore.
+            metadata.restore = None;
+            begin(&mut metadata, request)?;
+        }
+        RestoreStep::Fill(_) | RestoreStep::Publish(_) if restored.steps == 0 => {
+            return Err(refusal(RefusalKind::Invalid, "the restore has not begun").into());
+        }
         RestoreStep::Begin(request) if restored.import.is_none() => begin(&mut metadata, request)?,
         RestoreStep::Import(request) if restored.steps == 0 => {
             check_target(&metadata, request.revision)?;
@@ -143,7 +157,9 @@ fn apply_step(
                 prev_kvs_omitted: true,
             });
         }
-        RestoreStep::Abort(_) => unreachable!("the caller handles aborts"),
+        RestoreStep::Abort(_) | RestoreStep::Erase(_) => {
+            unreachable!("the caller handles steps without a number")
+        }
     }
     restored.steps += 1;
     restored.used_ms = context.clock_ms();

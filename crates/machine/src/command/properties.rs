@@ -7,6 +7,9 @@ use super::{Body, Command, Operation, RestoreStep, TransferStep, TxnRequest};
 use crate::extension::Machine;
 use crate::record::meta::{Change, MoveChange};
 
+/// From this version on, a namespace can have a client port and be restored in place.
+const TENANTS_VERSION: ClusterVersion = ClusterVersion(16);
+
 /// How a command must be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Properties {
@@ -45,10 +48,18 @@ fn core_properties(body: &Body) -> Properties {
             | Body::Transfer(_)
     );
     Properties {
-        min_cluster_version: CLUSTER_VERSION_OLDEST,
+        min_cluster_version: min_cluster_version(body),
         is_urgent: is_renewal || is_cutover(body) || matches!(body, Body::LeaseExpire(_) | Body::Tick(_)),
         is_idempotent: is_renewal || is_maintenance || is_cutover(body),
         adds_data: adds_data(body),
+    }
+}
+
+fn min_cluster_version(body: &Body) -> ClusterVersion {
+    match body {
+        Body::Restore(restore) if matches!(restore.step, Some(RestoreStep::Erase(_))) => TENANTS_VERSION,
+        Body::Meta(meta) if matches!(meta.change, Some(Change::SetClientPort(_))) => TENANTS_VERSION,
+        _ => CLUSTER_VERSION_OLDEST,
     }
 }
 

@@ -13,7 +13,7 @@ pub struct Restore {
     #[prost(uint64, tag = "2")]
     pub number: u64,
     /// `None` means that this build does not know the step's kind.
-    #[prost(oneof = "RestoreStep", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "RestoreStep", tags = "3, 4, 5, 6, 7, 8")]
     pub step: Option<RestoreStep>,
 }
 
@@ -36,6 +36,18 @@ pub enum RestoreStep {
     /// Like `Begin`, for a restore that keeps the source's revision and history.
     #[prost(message, tag = "7")]
     Import(RestoreImport),
+    /// Closes a key space that is in use, and removes a batch of its records. It has no step number, and is repeated until
+    /// its result says that none remain. `Begin` follows.
+    #[prost(message, tag = "8")]
+    Erase(RestoreErase),
+}
+
+/// See [`RestoreStep::Erase`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct RestoreErase {
+    /// Token of the key space's last restore, or 0. If it has another, the refusal's detail is that one.
+    #[prost(uint64, tag = "1")]
+    pub previous_token: u64,
 }
 
 /// See [`RestoreStep::Import`].

@@ -98,6 +98,12 @@ pub struct RestoreProgress {
     /// Set if the restore is an import.
     #[prost(message, optional, tag = "5")]
     pub import: Option<crate::command::RestoreImport>,
+    /// Whether the restore replaces earlier contents. It cannot be aborted then, only superseded.
+    #[prost(bool, tag = "6")]
+    pub in_place: bool,
+    /// Whether records of those contents remain. They need not be consistent with each other.
+    #[prost(bool, tag = "7")]
+    pub erasing: bool,
 }
 
 impl Namespace {
@@ -451,7 +457,9 @@ pub fn abandoned_restores(view: &dyn View, clock_ms: u64) -> Result<Vec<(Space, 
     let mut timed_out = Vec::new();
     for (space, clock_ms) in served_spaces(view, clock_ms)? {
         let metadata = namespace(view, space)?;
-        let restoring = metadata.restoring().filter(|restored| restored.token != 0);
+        let restoring = metadata
+            .restoring()
+            .filter(|restored| restored.token != 0 && !restored.in_place);
         if let Some(restored) = restoring
             && restored.used_ms.saturating_add(limits::RESTORE_IDLE_TIMEOUT_MS) <= clock_ms
         {

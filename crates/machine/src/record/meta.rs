@@ -3,6 +3,7 @@
 
 mod alarm;
 mod allowances;
+mod client_ports;
 mod host;
 mod moves;
 mod namespace_ids;
@@ -21,6 +22,7 @@ use crate::guard::GuardPolicy;
 
 pub use alarm::{Alarm, AlarmKind, SetAlarm};
 pub use allowances::{Allowances, SetAllowances, is_allowed};
+pub use client_ports::SetClientPort;
 pub use host::{Host, PutHost, RemoveHost, SetHostLeaving};
 pub use moves::{
     AbortAttempt, CommitAttempt, MoveChange, MoveCommand, MoveState, Moves, RecoverPartition, RecoveredSlots,
@@ -63,6 +65,9 @@ pub struct Namespace {
     /// For a namespace, what its services may use.
     #[prost(message, optional, tag = "7")]
     pub allowances: Option<Allowances>,
+    /// The port on which etcd requests go to this namespace, or 0.
+    #[prost(uint32, tag = "8")]
+    pub client_port: u32,
 }
 
 /// The namespace for clients that do not specify one. Every cluster has it.
@@ -180,7 +185,7 @@ pub struct LeaderPin {
 pub struct MetaCommand {
     #[prost(
         oneof = "Change",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38"
     )]
     pub change: Option<Change>,
 }
@@ -329,6 +334,9 @@ pub enum Change {
     /// does not wait for every node, because a dead one could not be removed before it.
     #[prost(message, tag = "37")]
     Upgrade(RaiseVersion),
+    /// Sets or removes a namespace's client port.
+    #[prost(message, tag = "38")]
+    SetClientPort(SetClientPort),
 }
 
 /// See [`Change::DeleteNamespace`].

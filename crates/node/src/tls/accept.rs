@@ -8,6 +8,7 @@ use futures::FutureExt;
 use holdfast_tls::{Certificate, ClientAuth, HANDSHAKE_RECORD, HTTP2, Tls};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
+use tonic::codegen::http::HeaderValue;
 
 use super::{NodeTls, Port, READ_BUFFER_BYTES};
 use crate::config::TlsMode;
@@ -23,6 +24,10 @@ pub struct ClientInfo {
     pub certificate: Option<Arc<Certificate>>,
     /// Whether the certificate is a controller's.
     pub is_controller: bool,
+    /// The namespace of requests that name none: that of the port, or else the certificate's home.
+    pub namespace: Option<HeaderValue>,
+    /// The `client_port` of the namespace on whose port the connection arrived, or 0.
+    pub namespace_port: u32,
     /// Cancelled when the connection is about to close. Streams must then end with a status that clients retry.
     pub closing: CancellationToken,
 }
@@ -77,14 +82,16 @@ impl Acceptor {
 
     /// What a connection to the client port or the HTTP port may request.
     pub(crate) fn access(&self, accepted: &Accepted) -> Access {
+        let certificate = accepted.client.certificate.as_deref();
+        if self.node.mode(self.port) == TlsMode::Mutual && certificate.is_none() {
+            return Access::Enrolment;
+        }
         let caller = Caller {
             address: &accepted.client.address,
             is_encrypted: accepted.is_encrypted,
-            has_certificate: accepted.client.certificate.is_some(),
+            // The metrics describe all namespaces, so the certificate of one does not count.
+            has_certificate: certificate.is_some_and(|certificate| certificate.home().is_none()),
         };
-        if self.node.mode(self.port) == TlsMode::Mutual && !caller.has_certificate {
-            return Access::Enrolment;
-        }
         match self.port {
             Port::Http => self.node.exposure.on_http_port(&caller),
             _ => self.node.exposure.on_client_port(&caller),
@@ -137,6 +144,8 @@ impl Acceptor {
         let files = files.clone();
         let name = certificate.common_name.clone();
         accepted.client.is_controller = certificate.is_controller(names);
+        let home = certificate.home().map(|home| HeaderValue::from_str(home.name));
+        accepted.client.namespace = home.transpose().map_err(io::Error::other)?;
         accepted.client.certificate = Some(certificate.clone());
         let stale = async move {
             tokio::select! {

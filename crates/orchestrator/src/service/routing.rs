@@ -1,6 +1,7 @@
 //! The `holdfast.v1.Routing` gRPC service, and the conflicts between services' claims.
 
 use auth::secrets::{SecretId, Vault};
+use holdfast_tls::Identity;
 use machine::record::meta::{
     AddressClaims, AllowHostNames, Change, ClaimRoutes, ClusterMap, HostNameConflict, Namespace,
     host_name_conflict, service_of, service_space,
@@ -15,6 +16,9 @@ use types::PartitionId;
 
 use super::{Service, namespace_or_default};
 use crate::reconciler::routes::{self, listen_addresses};
+
+/// By how much the clock of a certificate's issuer may be ahead.
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// The record of a namespace, or of a service by the name of its key space.
 pub(crate) fn find<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a Namespace> {
@@ -73,6 +77,30 @@ pub(super) fn address_conflicts(map: &ClusterMap, service: &str, spec: &Spec) ->
     addresses.iter().filter_map(describe).collect()
 }
 
+/// Why a certificate cannot replace `old`. It need not have a name that `old` lacks too.
+fn certificate_problem(
+    pem: &[u8],
+    old: Option<&Identity>,
+    host_names: &[String],
+    now_ms: u64,
+) -> Option<String> {
+    let new = match Identity::parse(pem) {
+        Ok(new) => new,
+        Err(error) => return Some(error.to_string()),
+    };
+    if now_ms >= new.expires_ms() {
+        return Some("the new certificate has expired".to_owned());
+    }
+    if now_ms + CLOCK_SKEW_MS < new.valid_from_ms() {
+        return Some("the new certificate is not valid yet".to_owned());
+    }
+    let is_lost = |host: &&String| !new.covers(host) && old.is_none_or(|old| old.covers(host));
+    let lost = host_names.iter().find(is_lost)?;
+    Some(format!(
+        "the new certificate is not for {lost}; to change the host names, apply the service with another secret"
+    ))
+}
+
 impl Service {
     /// Rejects a specification with a host name that it cannot have, or a certificate that cannot be used.
     pub(super) async fn check_routes(
@@ -92,8 +120,7 @@ impl Service {
                 .certificate(namespace, &secret)
                 .await
                 .map_err(|status| status.message().to_owned());
-            let parsed =
-                pem.and_then(|pem| holdfast_tls::Identity::parse(&pem).map_err(|error| error.to_string()));
+            let parsed = pem.and_then(|pem| Identity::parse(&pem).map_err(|error| error.to_string()));
             errors.extend(parsed.err().map(|error| format!("traffic.certificate: {error}")));
         }
         if errors.is_empty() {
@@ -101,6 +128,37 @@ impl Service {
         }
         let text = errors.join("; ");
         Err(ServerError::Invalid { text })
+    }
+
+    /// Rejects a new value for a secret that is the certificate of host names, unless clients would accept it in its place.
+    pub(super) async fn check_new_certificate(
+        &self,
+        namespace: &str,
+        secret: &str,
+        pem: &[u8],
+    ) -> Result<(), Status> {
+        let map = self.core.map();
+        let users = map.namespaces.iter().filter_map(|record| {
+            let (parent, service) = service_of(&record.name)?;
+            let claims = record.routes.as_ref()?;
+            (parent == namespace && claims.certificate == secret).then_some((service, &claims.host_names))
+        });
+        let users: Vec<_> = users.collect();
+        if users.is_empty() {
+            return Ok(());
+        }
+        let old = self.certificate(namespace, secret).await.ok();
+        let old = old.and_then(|pem| Identity::parse(&pem).ok());
+        for (service, host_names) in users {
+            if let Some(cause) =
+                certificate_problem(pem, old.as_ref(), host_names, self.core.raft().time_ms())
+            {
+                return Err(Status::invalid_argument(format!(
+                    "secret {secret} is the certificate of service {service}, and keeps its value: {cause}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Releases the addresses of a spec that another namespace merely reserves, if the caller could apply services there.

@@ -243,6 +243,8 @@ impl v1::secrets_server::Secrets for Service {
         let id = SecretId(self.namespace_id(namespace).await?, name);
         let vault = Vault::load(&self.store).await?;
         self.store.check_shared(&vault.key_id()).await?;
+        self.check_new_certificate(namespace, name, &request.value)
+            .await?;
         let pinned = self.pinned_versions(namespace, name).await?;
         let new = SecretVersion {
             wall_ms: self.core.env().clock.wall_ms(),

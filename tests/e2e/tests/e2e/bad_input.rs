@@ -301,6 +301,7 @@ impl SnapshotFuzzer {
             dry_run: self.number() == 1,
             to_ms: self.number(),
             to_revision: self.number() as i64,
+            in_place: self.number() == 1,
         }
     }
 

@@ -245,11 +245,10 @@ async fn stopped_entities_and_parked_messages_are_repaired() -> Result<()> {
             &["message sent"],
         )?;
     }
-    let parked = notes.wait_parked(2).await?;
+    let parked = notes.wait_parked(1).await?;
     let (_, metrics) = e2e::http::get(&notes.cluster.nodes[0].http, "/metrics")?;
-    assert!(metrics.contains("\nholdfast_entity_parked_messages 2\n"));
+    assert!(metrics.contains("\nholdfast_entity_parked_messages 1\n"));
     let first = &parked[0]["id"];
-    let second = &parked[1]["id"];
     let row = format!("note/a {first} set - 1");
     program.check_output("entity parked list notes", &[&row, "the handler choked"])?;
     assert_eq!(
@@ -257,14 +256,14 @@ async fn stopped_entities_and_parked_messages_are_repaired() -> Result<()> {
         "poison"
     );
 
-    // The retried message fails again, and is then parked behind the other.
+    // The retried message fails again, and the other still waits behind it.
     program.check(
         &format!("entity parked retry notes note/a {first}"),
         0,
         &["requeued"],
     )?;
-    assert_eq!(notes.wait_parked(2).await?[0]["id"], *second);
-    let line = format!("entity parked drop notes note/a {second}");
+    assert_eq!(notes.wait_parked(1).await?[0]["id"], *first);
+    let line = format!("entity parked drop notes note/a {first}");
     program.check(&line, 2, &["hint: add --yes"])?;
     program.check(&format!("{line} --yes"), 0, &["dropped"])?;
     program.check(&format!("{line} --yes"), 1, &["holdfast entity parked list"])?;

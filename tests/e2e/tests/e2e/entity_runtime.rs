@@ -108,17 +108,26 @@ async fn poison_message_is_parked_and_can_be_retried() -> Result<()> {
             .into(),
     ))
     .await?;
-    app.wait_stored("a/1", 1).await?;
-    let parked = app.client.entity(&app.service, "a/1").await?.parked;
-    let shown: Vec<_> = parked
-        .iter()
-        .map(|message| (message.attempts, message.error.as_str()))
-        .collect();
-    assert_eq!(shown, [(3, "not yet"), (3, "no method missing")]);
+    let wait_parked = async |error: &str| {
+        e2e::until(error, Duration::from_secs(60), || async {
+            let parked = app.client.entity(&app.service, "a/1").await?.parked;
+            Ok(match &parked[..] {
+                [only] if only.attempts == 3 && only.error == error => Some(only.id),
+                _ => None,
+            })
+        })
+        .await
+    };
+    let flaky = wait_parked("not yet").await?;
     code.is_open.send_replace(true);
-    app.client
-        .retry_parked(&app.service, "a/1", Some(parked[0].id))
-        .await?;
+    app.client.retry_parked(&app.service, "a/1", Some(flaky)).await?;
+    let missing = wait_parked("no method missing").await?;
+    assert_eq!(
+        app.stored("a/1").await?,
+        1,
+        "a message has overtaken the parked one"
+    );
+    app.client.drop_parked(&app.service, "a/1", Some(missing)).await?;
     app.wait_stored("a/1", 2).await
 }
 

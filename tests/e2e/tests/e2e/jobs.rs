@@ -90,7 +90,7 @@ async fn job_finishes_through_a_restart_and_its_result_is_whole() -> Result<()> 
     cluster.holdfast(0, &["service", "restart", "pool"])?;
     until("the worker is asked to stop", TIMEOUT, || async {
         let list = cluster.json(0, &["instance", "list", "pool"])?;
-        ensure!(list.to_string().contains("stopping"), "{list}");
+        ensure!(list.to_string().contains("terminating"), "{list}");
         Ok(Some(()))
     })
     .await?;

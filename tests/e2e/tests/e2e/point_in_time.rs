@@ -15,6 +15,7 @@ use holdfast_client::{Options, connect_kv};
 use crate::snapshot_commands::backdate;
 
 mod cost;
+mod in_place;
 mod lost_quorum;
 
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -147,7 +147,7 @@ impl Journal {
                 Some(time) if time <= Instant::now() => {
                     let mut state = self.state.lock();
                     if !state.flush_before_suspension(self.has_children()) {
-                        return Some(Interruption::Suspended(state.awaited.iter().copied().collect()));
+                        return Some(Interruption::Suspended(state.awaited.keys().copied().collect()));
                     }
                 }
                 Some(time) => drop(timeout_at(time, self.work.notified()).await),
@@ -197,6 +197,7 @@ impl Journal {
             version: origin.version,
             journals: true,
             signals: true,
+            children: true,
             ..Default::default()
         };
         let id = self.state.lock().id;
@@ -248,7 +249,8 @@ impl Journal {
             .as_ref()
             .and_then(|update| update.progress.clone());
         let result = self.runtime.shared.store.try_commit(update).await;
-        if taken.iter().any(|queued| queued.action.is_some()) {
+        let has_actions = taken.iter().any(|queued| queued.action.is_some());
+        if has_actions {
             let others = result
                 .wakes
                 .iter()
@@ -263,6 +265,10 @@ impl Journal {
                     state.stored_progress = progress;
                 }
             }
+            // The handler has returned without these messages, so its end must not be committed.
+            UpdateStatus::UpdateInvalid if self.closed.is_cancelled() && has_actions => return Err(result),
+            // That status would tell the caller that its call has had no effect.
+            UpdateStatus::UpdateExhausted if state.id != 0 => return Err(v1::UpdateResult::default()),
             UpdateStatus::UpdateInvalid => {
                 let error = commit_error(&result);
                 state.abandon_queue(taken, &error);

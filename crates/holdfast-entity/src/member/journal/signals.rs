@@ -76,6 +76,11 @@ impl Journal {
         self.state.lock().progress = Some(progress);
     }
 
+    /// Whether a cancellation may end the next step. It may not while the handler is presumably compensating.
+    pub(crate) fn is_cancellable(&self) -> bool {
+        !self.state.lock().has_seen_error
+    }
+
     pub(crate) fn allow_cancel(&self) {
         self.state.lock().has_seen_error = false;
     }

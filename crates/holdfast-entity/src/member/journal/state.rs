@@ -2,17 +2,19 @@
 
 use super::Origin;
 use crate::limits::{ENTITY_ACTIONS, ENTITY_JOURNAL_BYTES, ENTITY_JOURNAL_STEPS};
-use crate::replay::{REPLAY_TIMEOUT, Replay};
+use crate::replay::{REPLAY_TIMEOUT, Replay, marker};
 use crate::steps::{Post, check_message};
 use crate::{Error, ErrorKind, v1};
 use prost::Message;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// How long a handler whose steps all wait may take to begin another, before it is suspended.
 const SUSPENSION_DELAY: Duration = Duration::from_millis(50);
+/// The name of the marker that only records an order of results. No handler asks for it.
+const ORDER: &str = "holdfast-order";
 /// Size of the steps after which a commit takes no more. With a request and one more step, they fit into it.
 const COMMIT_BYTES: usize = 512 * 1024;
 
@@ -79,7 +81,8 @@ pub(super) struct State {
     pub failure: Option<Error>,
     pub divergence: Option<String>,
     working: usize,
-    pub awaited: BTreeSet<u32>,
+    /// The steps that the handler only waits for, each with the number of its branches that do.
+    pub awaited: BTreeMap<u32, usize>,
     /// When a step last began, ended or was replayed.
     pub active_at: Option<Instant>,
     /// Whether the handler has been able to react to everything up to then.
@@ -135,13 +138,20 @@ impl State {
     pub(super) fn enter(&mut self, awaited: Option<u32>) {
         self.note_activity();
         self.working += usize::from(awaited.is_none());
-        self.awaited.extend(awaited);
+        if let Some(number) = awaited {
+            *self.awaited.entry(number).or_default() += 1;
+        }
     }
 
     pub(super) fn leave(&mut self, awaited: Option<u32>) {
         self.note_activity();
         match awaited {
-            Some(number) => drop(self.awaited.remove(&number)),
+            Some(number) => {
+                self.awaited.entry(number).and_modify(|branches| *branches -= 1);
+                if self.awaited.get(&number) == Some(&0) {
+                    self.awaited.remove(&number);
+                }
+            }
             None => self.working -= 1,
         }
     }
@@ -214,15 +224,19 @@ impl State {
         self.outbox.splice(..0, messages);
     }
 
-    /// Queues what a suspension would otherwise hold back or forget: the outbox, and the reads since the last step. Returns whether
-    /// there is any. A retry's backoff sends nothing, because the handler has not chosen to wait.
+    /// Queues what a suspension would otherwise hold back or forget: the outbox, and the reads and results since the last step. Returns
+    /// whether there is any. A retry's backoff sends nothing, because the handler has not chosen to wait.
     pub(super) fn flush_before_suspension(&mut self, sends_early: bool) -> bool {
         if self.replay.remaining() > 0 || self.failure.is_some() {
             return false;
         }
-        if sends_early && self.awaited.iter().any(|number| self.replay.is_wait(*number)) {
+        if sends_early && self.awaited.keys().any(|number| self.replay.is_wait(*number)) {
             // The handler's next step or its end reports an invalid message.
             let _ = self.send_outbox();
+        }
+        if !self.returned.is_empty() {
+            // Otherwise a replay could not tell that these results came before those that the handler now waits for.
+            self.add_unawaited(marker(ORDER, true), None);
         }
         self.is_flushing = !self.queue.is_empty();
         self.is_flushing

@@ -10,6 +10,9 @@ use holdfast_entity::{Error, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
 use tokio::fs::File;
 
+/// Raised whenever the Python package comes to depend on something that an earlier bridge would ignore.
+const PROTOCOL_VERSION: i64 = 2;
+
 #[derive(clap::Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -20,6 +23,9 @@ exits at the end of its input. It ignores SIGTERM, Ctrl-C and the current contex
 pub struct Args {
     /// The service, as NAME or NAMESPACE/NAME; the defaults are HOLDFAST_SERVICE and HOLDFAST_NAMESPACE
     service: Option<String>,
+    /// Fail unless this build has the version of the protocol that the package needs
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(..=PROTOCOL_VERSION))]
+    protocol: Option<u32>,
 }
 
 /// Runs the command.

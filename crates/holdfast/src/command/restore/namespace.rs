@@ -24,7 +24,13 @@ struct Done {
 pub async fn run(session: Session, args: Args) -> Result {
     let request = request(args)?;
     let namespace = request.namespace.clone();
-    let new_name = request.new_name.clone();
+    let in_place = request.in_place;
+    let new_name = if in_place {
+        &request.namespace
+    } else {
+        &request.new_name
+    }
+    .clone();
     let view = View::new(&format!("restore {namespace} as {new_name}"));
     let followed = follow(&session, request, &view).await;
     view.end();
@@ -32,7 +38,14 @@ pub async fn run(session: Session, args: Args) -> Result {
     for reason in &status.passed_over {
         eprintln!("skipped: {reason}");
     }
-    for service in &status.omitted_services {
+    if status.replaced_revision != 0 {
+        eprintln!(
+            "to undo this: holdfast restore --namespace {namespace} --in-place --to-revision {}",
+            status.replaced_revision
+        );
+    }
+    let omitted: &[String] = if in_place { &[] } else { &status.omitted_services };
+    for service in omitted {
         let copy = service.replacen(&namespace, &new_name, 1);
         eprintln!(
             "not included: service {service}; restore it with: holdfast restore --namespace {service} --as {copy}"
@@ -57,6 +70,7 @@ fn request(args: Args) -> Result<v1::RestoreNamespaceRequest> {
         namespace: args.namespace.unwrap_or_default(),
         new_name: args.new_name.unwrap_or_default(),
         dry_run: args.dry_run,
+        in_place: args.in_place,
     })
 }
 

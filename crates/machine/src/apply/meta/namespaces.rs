@@ -6,11 +6,12 @@ use types::limits;
 
 use super::super::{CommandError, refusal, refusal_with_detail};
 use super::Edit;
+use super::routes::find_namespace;
 use crate::command::NamespaceSettings;
-use crate::outcome::{Allocated, CommandResult, Refusal, RefusalKind};
+use crate::outcome::{Allocated, CommandResult, Empty, Refusal, RefusalKind};
 use crate::record::Space;
 use crate::record::key::{self, Kind};
-use crate::record::meta::{self as records, DEFAULT_NAMESPACE, DeleteNamespace, Namespace};
+use crate::record::meta::{self as records, DEFAULT_NAMESPACE, DeleteNamespace, Namespace, SetClientPort};
 use crate::record::snapshot::{self, PutSchedule};
 
 impl Edit<'_, '_> {
@@ -97,6 +98,25 @@ impl Edit<'_, '_> {
             id: u64::from(id),
             generation: 1,
         }))
+    }
+
+    /// The caller checks the nodes' addresses. This decides between concurrent requests for one port.
+    pub(super) fn set_client_port(&mut self, request: &SetClientPort) -> Result<CommandResult, CommandError> {
+        let all = records::namespaces(&self.context.overlay)?;
+        let stored = find_namespace(&all, &request.namespace)?;
+        let has_port = |other: &&Namespace| other.id != stored.id && other.client_port == request.port;
+        if request.port != 0
+            && let Some(other) = all.iter().find(has_port)
+        {
+            let text = format!("namespace {} already uses port {}", other.name, request.port);
+            return Err(refusal(RefusalKind::Invalid, text).into());
+        }
+        let namespace = Namespace {
+            client_port: request.port,
+            ..stored.clone()
+        };
+        self.replace_namespace(stored, &namespace)?;
+        Ok(CommandResult::Empty(Empty {}))
     }
 
     pub(super) fn delete_namespace(

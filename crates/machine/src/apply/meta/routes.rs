@@ -82,7 +82,11 @@ impl Edit<'_, '_> {
         Ok(CommandResult::Empty(Empty {}))
     }
 
-    fn replace_namespace(&mut self, stored: &Namespace, next: &Namespace) -> Result<(), CommandError> {
+    pub(super) fn replace_namespace(
+        &mut self,
+        stored: &Namespace,
+        next: &Namespace,
+    ) -> Result<(), CommandError> {
         if next != stored {
             self.put(Kind::NamespaceEntry, u64::from(next.id), next)?;
             self.changed();
@@ -92,7 +96,7 @@ impl Edit<'_, '_> {
 }
 
 /// Finds a namespace, but not a service's key space.
-fn find_namespace<'a>(all: &'a [Namespace], name: &str) -> Result<&'a Namespace, Refusal> {
+pub(super) fn find_namespace<'a>(all: &'a [Namespace], name: &str) -> Result<&'a Namespace, Refusal> {
     let found = all
         .iter()
         .find(|stored| stored.name == name && records::service_of(name).is_none());

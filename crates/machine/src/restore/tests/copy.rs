@@ -1,6 +1,8 @@
 //! Tests that a restored key space equals its compacted source, is never visible in part, and applies each
 //! step once.
 
+mod in_place;
+
 use super::*;
 use crate::command::{Restore, RestoreBegin, RestoreFill, RestoreStep, RestoredLease};
 use crate::record::kv::{self, KvRecord};
@@ -184,7 +186,7 @@ fn source(writes: &[Write]) -> Machine {
 }
 
 proptest! {
-    /// A copy equals an in-place restore followed by compaction, even if steps are repeated or delayed.
+    /// A copy equals a cluster restore followed by compaction, even if steps are repeated or delayed.
     #[test]
     fn copy_equals_the_compacted_source(
         writes in prop::collection::vec(write(), 0..40),
