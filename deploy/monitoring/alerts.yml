@@ -344,6 +344,20 @@ groups:
         annotations:
           summary: "The entities of {{ $labels.name }} do not keep up with their messages."
           runbook_url: docs/operating/runbooks.md#entity-backlog
+      - alert: HoldfastNamespaceQuota
+        expr: max by (cluster, name) (holdfast_namespace_quota_ratio) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Namespace {{ $labels.name }} uses {{ $value | humanizePercentage }} of its quota."
+          runbook_url: docs/operating/runbooks.md#namespace-at-its-limit
+      - alert: HoldfastNamespaceRejected
+        expr: sum by (cluster, name) (rate(holdfast_namespace_rejections_total[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests to namespace {{ $labels.name }} are being rejected."
+          runbook_url: docs/operating/runbooks.md#namespace-at-its-limit
       - alert: HoldfastEntityQuota
         expr: max by (cluster, name) (holdfast_entity_quota_ratio) > 0.8
         for: 5m

@@ -22,6 +22,7 @@ mod health;
 mod output;
 mod preflight;
 mod registry;
+mod volume_rule;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -52,6 +53,7 @@ use crate::variables::Environment;
 pub(crate) use commands::RunningContainer;
 use container::{Container, HostSettings};
 use engine::{Engine, EngineError};
+pub(crate) use volume_rule::with_volume_rule;
 
 /// Delay before a supervisor contacts the engine again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -142,9 +144,15 @@ impl DockerDriver {
     /// Pulls the image of a future start, and has the engine check its container. `secret` has the registry's credentials, if any.
     pub(crate) async fn prefetch(&self, next: &Prefetch, secret: &[u8]) -> Result<(), String> {
         let body = preflight::describe(next, &self.shared.dir, &self.shared.host)?;
-        self.shared
-            .ensure_image(body.image.as_deref().unwrap_or_default(), secret)
-            .await?;
+        let image = body.image.as_deref().unwrap_or_default();
+        let declared = self.shared.ensure_image(image, secret).await?.volumes;
+        let settings = with_volume_rule(next.container_settings.clone(), next.refuses_volumes);
+        let mounts = next.container.iter().flat_map(|options| &options.mounts);
+        volume_rule::check(
+            &settings,
+            &declared.unwrap_or_default(),
+            mounts.map(|mount| &mount.path),
+        )?;
         let _turn = self.preflight.lock().await;
         let name = format!("holdfast-{}-check", self.shared.host.owner);
         let checked = self.shared.engine.check(&name, body).await;
@@ -311,6 +319,9 @@ impl DockerState {
             .map(|options| &options.registry_credentials[..]);
         let defaults = self.ensure_image(&image, secret.unwrap_or_default()).await?;
         container.choose_directory(request, &defaults.working_dir.unwrap_or_default());
+        let declared = defaults.volumes.unwrap_or_default();
+        let mounts = request.container.iter().flat_map(|options| &options.mounts);
+        volume_rule::check(&request.settings, &declared, mounts.map(|mount| &mount.path))?;
         let cleared = self.remove_leftovers(record).await;
         cleared.map_err(|error| format!("cannot remove an earlier container: {error}"))?;
         volumes::mount(
@@ -319,7 +330,7 @@ impl DockerState {
             &self.host.name(record),
             &mut container.body,
             request,
-            &defaults.volumes.unwrap_or_default(),
+            &declared,
         )
         .await
         .map_err(|error| error.to_string())?;

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use futures::FutureExt;
 use holdfast_tls::Certificate;
 use node::{ClientInfo, Interceptor, Next, ServerError, request};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderName, Request, Response};
+use tonic::{Code, Status};
 
 use self::body::{CheckedRequest, CheckedResponse};
 use crate::Authorizer;
@@ -83,7 +83,16 @@ impl Authorizer {
             arrival.demand = describe(message);
         }
         let (call, grants) = self.admit(arrival, &head.headers).await?;
-        self.limit_rate(&call, &grants)?;
+        let clock = &self.store.core().env().clock;
+        let started = clock.now();
+        let count = |code| {
+            if let Some(space) = call.key_space() {
+                self.traffic
+                    .record(space, clock.now().saturating_sub(started), code);
+            }
+        };
+        self.limit_rate(&call, &grants)
+            .inspect_err(|status| count(status.code()))?;
         if let Ok(principal) = &grants.principal
             && (grants.is_restricted || principal.kind != PrincipalKind::Anonymous)
         {
@@ -99,7 +108,9 @@ impl Authorizer {
         }
         let request = Request::from_parts(head, body);
         if !rule.is_long_lived {
-            let response = CURRENT.scope(call, next.run(request)).await;
+            let response = CURRENT.scope(call.clone(), next.run(request)).await;
+            let status = response.headers().get(Status::GRPC_STATUS);
+            count(status.map_or(Code::Ok, |status| Code::from_bytes(status.as_bytes())));
             return Ok(CheckedResponse::wrap(response, None, entry));
         }
         let mut ended = call.clone().ended().boxed();

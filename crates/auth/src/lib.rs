@@ -31,6 +31,7 @@ pub mod secrets;
 mod service;
 mod store;
 mod time;
+mod traffic;
 pub mod workloads;
 
 use std::sync::Arc;
@@ -66,6 +67,7 @@ pub struct Authorizer {
     logins: etcd::Logins,
     limiter: NamespaceLimiter,
     rate_limited: Counter,
+    traffic: traffic::NamespaceTraffic,
 }
 
 impl Authorizer {
@@ -102,6 +104,7 @@ pub fn register(registry: &mut Registry<'_>, config: &AuthConfig, repository: &s
         logins: etcd::Logins::default(),
         limiter: NamespaceLimiter::default(),
         rate_limited: Counter::default(),
+        traffic: traffic::NamespaceTraffic::default(),
     });
     for (name, help, counter) in [
         (
@@ -143,6 +146,8 @@ pub fn register(registry: &mut Registry<'_>, config: &AuthConfig, repository: &s
     registry.graceful_task(audit.clone().run(registry.shutdown.clone()));
     registry.grpc(AccessServer::new(service::AccessService).max_decoding_message_size(MAX_REQUEST_BYTES));
     registry.grpc(AuditServer::new(AuditService(audit)).max_decoding_message_size(MAX_REQUEST_BYTES));
+    let counted = authorizer.clone();
+    registry.collector(move |core, page| counted.traffic.collect(core, page));
     registry.interceptor(authorizer.clone());
     authorizer
 }

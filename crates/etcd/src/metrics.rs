@@ -2,14 +2,14 @@
 //!
 //! They present the namespace `default` as one etcd cluster, whose members are the nodes with a replica of its
 //! partition. Other nodes omit the metrics of its Raft group and its keys, so that they do not appear to have
-//! lost their leader.
+//! lost their leader. The sizes of the other namespaces have Holdfast's own names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use machine::outcome::Empty;
-use machine::query::{QueryKind, QueryResult};
-use machine::record::meta::DEFAULT_NAMESPACE;
+use machine::query::{NamespaceInfo, QueryKind, QueryResult};
+use machine::record::meta::{DEFAULT_NAMESPACE, service_of};
 use node::{Connections, Core, Hooks, KeySpace, MetricsPage, Registry};
 use parking_lot::Mutex;
 use raft::peer::PeerState;
@@ -18,6 +18,9 @@ use watch::Hub;
 
 use crate::maintenance::quota_bytes;
 use crate::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+
+/// Bounds the series of the namespaces' sizes.
+const MAX_SIZED_NAMESPACES: usize = 256;
 
 /// The counters that no other part of the node keeps.
 pub(crate) struct Counters {
@@ -44,6 +47,7 @@ pub(crate) fn register(registry: &mut Registry<'_>, hub: &Arc<Hub>) -> Arc<Count
         identity(core, page);
         traffic(&hub, &connections, &collected, page);
         wal(core, page);
+        sizes(core, page);
         if let Ok(space) = core.key_space(DEFAULT_NAMESPACE)
             && let Some(replica) = core
                 .replica(space.partition)
@@ -201,14 +205,43 @@ fn raft_group(core: &Core, replica: &raft::Replica, counters: &Counters, page: &
     page.counter("etcd_server_leader_changes_seen", help, changes as f64);
 }
 
-fn key_space(space: &KeySpace, replica: &raft::Replica, page: &mut MetricsPage) {
+fn usage(space: &KeySpace, replica: &raft::Replica) -> Option<NamespaceInfo> {
     let query = crate::query_of(space, QueryKind::Namespace(Empty {}));
     // A read error is ignored here, because the apply loop detects it.
-    let Ok(Some(QueryResult::Namespace(info))) =
-        machine::execute_query(&*replica.view(), &query).map(|read| read.result)
-    else {
-        return;
+    match machine::execute_query(&*replica.view(), &query).ok()?.result? {
+        QueryResult::Namespace(info) => Some(info),
+        _ => None,
+    }
+}
+
+/// Describes the namespaces that this node leads and that are closest to their quotas.
+fn sizes(core: &Core, page: &mut MetricsPage) {
+    let spaces = core.key_spaces(|space| service_of(&space.name).is_none() && core.leads(space.partition));
+    let measure = |space: KeySpace| {
+        let info = usage(&space, &core.replica(space.partition)?)?;
+        let size = info.total_bytes as f64;
+        Some((space.name, size, size / quota_bytes(&info) as f64))
     };
+    let mut measured: Vec<_> = spaces.into_iter().filter_map(measure).collect();
+    measured.sort_by(|a, b| b.2.total_cmp(&a.2));
+    measured.truncate(MAX_SIZED_NAMESPACES);
+    let help = "Size with history of the 256 namespaces that this node leads and that are closest to their quotas, by `name`";
+    page.describe("holdfast_namespace_size_bytes", "gauge", help);
+    for (name, size, _) in &measured {
+        page.sample("holdfast_namespace_size_bytes", &[("name", name)], *size);
+    }
+    page.describe(
+        "holdfast_namespace_quota_ratio",
+        "gauge",
+        "That size divided by the quota, by `name`",
+    );
+    for (name, _, ratio) in &measured {
+        page.sample("holdfast_namespace_quota_ratio", &[("name", name)], *ratio);
+    }
+}
+
+fn key_space(space: &KeySpace, replica: &raft::Replica, page: &mut MetricsPage) {
+    let Some(info) = usage(space, replica) else { return };
     let size = "Size of `default` with its history, in bytes";
     for (name, help, value) in [
         (

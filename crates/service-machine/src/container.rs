@@ -42,6 +42,9 @@ pub struct ResolvedImage {
     /// Empty if no registry has the image, or none could be asked.
     #[prost(string, tag = "1")]
     pub digest: String,
+    /// Whether the image may declare a `VOLUME` only if the file says that its data is discarded.
+    #[prost(bool, tag = "2")]
+    pub refuses_volumes: bool,
 }
 
 impl Launch {
@@ -49,6 +52,13 @@ impl Launch {
     pub fn image(&self) -> Option<&str> {
         let image = self.settings.get(IMAGE).filter(|_| self.driver == DRIVER);
         image.map(String::as_str)
+    }
+
+    /// See [`ResolvedImage::refuses_volumes`].
+    pub fn refuses_volumes(&self) -> bool {
+        self.resolved_image
+            .as_ref()
+            .is_some_and(|image| image.refuses_volumes)
     }
 
     /// The settings for its driver, in which the image has its digest.

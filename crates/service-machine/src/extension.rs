@@ -47,6 +47,7 @@ impl ExtensionCommand for ServiceCommand {
         };
         let has_tls = |part: &Spec| !part.launch.tls.is_empty();
         let limits_lag = |part: &Spec| part.roles.as_ref().is_some_and(|roles| roles.max_lag_ms != 0);
+        let refuses_volumes = |part: &Spec| part.launch.refuses_volumes();
         let streams = |part: &Spec| part.declines_backups() || part.hooks.values().any(|hook| hook.stream);
         Properties {
             min_cluster_version: match &self.change {
@@ -54,7 +55,9 @@ impl ExtensionCommand for ServiceCommand {
                 Some(Change::Apply(apply)) if apply.spec.components.iter().any(|one| one.fixed_shards) => {
                     crate::safety::CHECKS_EVERY_CHANGE
                 }
-                Some(Change::Apply(apply)) if any_part(&apply.spec, limits_lag) => {
+                Some(Change::Apply(apply))
+                    if any_part(&apply.spec, limits_lag) || any_part(&apply.spec, refuses_volumes) =>
+                {
                     crate::safety::CHECKS_EVERY_CHANGE
                 }
                 Some(Change::Apply(apply)) if any_part(&apply.spec, has_tls) => crate::ISSUES_CERTIFICATES,

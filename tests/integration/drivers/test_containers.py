@@ -192,6 +192,16 @@ class ContainersTest(ServiceTest):
         self.apply("nested", self.publish("nested:2", "VOLUME /data/inner") + keys)
         self.assertEqual(self.run_in("nested", "cat /data/inner/note"), "note\n")
 
+    def test_a_file_must_say_whether_an_images_volume_is_kept(self):
+        keys = IDLE + FAST + 'container.registry_secret = "registry"\n'
+        self.network.set_secret("registry", REGISTRY_LOGIN)
+        self.apply("undecided", self.publish("undecided:1") + keys)
+        (before,) = self.instances("undecided")
+        text = self.publish("undecided:2", "VOLUME /data") + keys
+        self.assertIn("has the VOLUME /data", self.attempt("undecided", text, "--wait").stderr)
+        self.await_ready("undecided", id=before["id"], incarnation=before["incarnation"])
+        self.apply("undecided", text + 'settings.volumes = "discard"')
+
     def test_exec_is_killed_in_an_image_with_busybox(self):
         self.apply("small", f'image = "shell"\n{IDLE}')
         self.run_in("small", "busybox ln -sf busybox /bin/grep")

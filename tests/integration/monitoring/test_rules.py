@@ -128,6 +128,8 @@ CASES = {
         ('holdfast_entity_backlog_ratio{name="default/shop"}', "0.1", "0.7"),
         ('holdfast_entity_message_delay_seconds{name="default/shop"}', "400", "200"),
     ],
+    "NamespaceQuota": [('holdfast_namespace_quota_ratio{name="team-a"}', "0.95", "0.8")],
+    "NamespaceRejected": [('holdfast_namespace_rejections_total{name="team-a"}', "+120", "+30")],
     "EntityQuota": [('holdfast_entity_quota_ratio{name="default/shop"}', "0.9", "0.7")],
     "InvocationStuck": [('holdfast_entity_invocation_delay_seconds{name="default/shop"}', "700", "500")],
     "AgentDetached": [

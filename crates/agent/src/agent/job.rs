@@ -280,7 +280,10 @@ fn launch_request(
             launch.directory
         },
         home: text(&context.paths.home),
-        settings: launch.settings,
+        settings: crate::docker::with_volume_rule(
+            launch.settings,
+            launch.resolved_image.is_some_and(|image| image.refuses_volumes),
+        ),
         cpu_milli: launch.cpu_milli,
         memory_bytes: launch.memory_bytes,
         data: text(&paths.data()),

@@ -165,12 +165,16 @@ pub fn check_settings(
                 "an image such as nginx:1.27",
             ),
             ("data", _) => (value.starts_with('/'), "an absolute path"),
+            ("volumes", _) => (
+                ["discard", "refuse"].contains(&value.as_str()),
+                "discard or refuse",
+            ),
             ("init", _) => (value.parse::<bool>().is_ok(), "true or false"),
             (_, Some(name)) if has_port(name) => (matches!(value.parse::<u16>(), Ok(1..)), "a port number"),
             (_, Some(name)) => return Err(format!("setting `{key}`: the service has no port `{name}`")),
             _ => {
                 return Err(format!(
-                    "unknown setting `{key}`; expected image, data, init or port.NAME"
+                    "unknown setting `{key}`; expected image, data, volumes, init or port.NAME"
                 ));
             }
         };

@@ -301,6 +301,7 @@ fn order(
                 ports: next.launch.ports.iter().map(|port| port.name.clone()).collect(),
                 user: next.launch.user.clone(),
                 limits: next.launch.limits.as_ref().map(transcode),
+                refuses_volumes: next.launch.refuses_volumes(),
             }),
         stateful: is_kubernetes && spec.volume.is_some(),
         anti_affinity: if is_kubernetes {

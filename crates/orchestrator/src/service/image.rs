@@ -7,6 +7,8 @@ use proto::v1;
 use proto::v1::host_query::What;
 use service_machine::Spec;
 use service_machine::container::ResolvedImage;
+use service_machine::safety::CHECKS_EVERY_CHANGE;
+use service_machine::spec::Launch;
 
 use super::Service;
 
@@ -36,6 +38,11 @@ impl Service {
             return None;
         };
         let same_image = old.filter(|old| old.image() == Some(&image));
+        // A task and a recipe have said what they keep.
+        let keeps_no_data = part.volume.is_none() && part.task.is_none() && part.launch.origin.is_none();
+        if let Some(given) = &mut part.launch.resolved_image {
+            given.refuses_volumes &= keeps_no_data;
+        }
         // A client that edits a stored specification, or restores one, keeps its code. So does a service from an earlier release.
         let is_carried_over = old.is_some_and(|old| old.resolved_image == part.launch.resolved_image);
         let is_given = part.launch.resolved_image.is_some() && (same_image.is_some() || !is_carried_over);
@@ -54,7 +61,15 @@ impl Service {
             "" => format!("cannot resolve image {image}, so hosts may run different ones: {error}"),
             _ => format!("cannot resolve image {image}, so it keeps its digest: {error}"),
         });
-        part.launch.resolved_image = Some(found.map_or(known, |digest| ResolvedImage { digest }));
+        // An image that was accepted without this check keeps running, so that applying its file again replaces nothing.
+        let is_checked = same_image.map_or(
+            self.core.map().version() >= CHECKS_EVERY_CHANGE,
+            Launch::refuses_volumes,
+        );
+        part.launch.resolved_image = Some(ResolvedImage {
+            digest: found.unwrap_or(known.digest),
+            refuses_volumes: keeps_no_data && is_checked,
+        });
         warning
     }
 

@@ -41,6 +41,9 @@ pub struct Admit {
     /// Marks a switchover that it requests as an eviction's. Needs cluster version 16.
     #[prost(bool, tag = "5")]
     pub marks_switchover: bool,
+    /// Protects a group's commits and its last copy even without a policy. Needs cluster version 16.
+    #[prost(bool, tag = "6")]
+    pub protects_data: bool,
 }
 
 /// See [`super::Change::RequestOverride`].

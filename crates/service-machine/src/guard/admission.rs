@@ -29,7 +29,7 @@ pub struct Target {
 pub struct Admission {
     /// The result of the policies.
     pub verdict: Verdict,
-    /// The denial of a disruption that has to wait although the policies allow it.
+    /// The denial of a disruption that is unsafe or has to wait, although the policies allow it.
     deferral: Option<Decision>,
     /// Whether to request the switchover that it waits for.
     pub starts_switchover: bool,
@@ -79,6 +79,35 @@ impl Target {
     pub fn shard(&self) -> Option<Tally> {
         let group = self.group.as_ref().filter(|group| !group.is_removed());
         group.map(|_| Tally::of(&self.members))
+    }
+
+    /// Denies the deletion of the instance's volume, unless another member is a ready primary and so has all of its data.
+    fn keeps_last_copy(&self) -> Option<Decision> {
+        let primary = self.group.as_ref().map_or(0, |group| group.replication.primary);
+        let has_copy =
+            |other: &Instance| other.id == primary && other.id != self.instance.id && !other.is_disrupted();
+        if !self.instance.holds_ordinal() || self.members.iter().any(has_copy) {
+            return None;
+        }
+        let reason = format!(
+            "no ready primary has a copy of the data of {}; switch over first, or give the data up with `holdfast instance replace`",
+            instance_name(&self.instance)
+        );
+        Some(Decision {
+            retryable: false,
+            ..deferral("last_copy", &reason, 0)
+        })
+    }
+
+    /// Defers the disruption of a working member of a replicated group while another is down, which could stop its commits.
+    fn waits_for_group(&self) -> Option<Decision> {
+        let is_replicated = self.members.iter().any(|member| !member.role.is_empty());
+        if !is_replicated || self.instance.is_disrupted() {
+            return None;
+        }
+        let down = self.members.iter().find(|other| other.is_disrupted())?;
+        let reason = format!("{} is not ready; retry when it is", instance_name(down));
+        Some(deferral("group", &reason, 0))
     }
 
     /// If the instance has to hand over its role first, returns whether a switchover can start now.
@@ -141,6 +170,7 @@ impl Gate {
     pub fn admit(&self, request: &Admit, initiator: &Initiator, target: Option<&Target>) -> Admission {
         let erases = request.action == action::DELETE;
         let action = if erases { action::DELETE } else { action::EVICT };
+        let last_copy = target.and_then(Target::keeps_last_copy);
         // Unlike a process, a volume outlives its incarnation, and is protected even without an instance.
         let target = target.filter(|Target { instance, .. }| {
             if erases {
@@ -160,6 +190,22 @@ impl Gate {
             Some(_) if is_permitted && !erases => self.request_repair(action, initiator),
             _ => self.check(action, initiator, counted),
         };
+        if request.protects_data && verdict.denial.is_none() {
+            // A budget per shard replaces the default of one member at a time.
+            let has_budget = self.limit(|budgets| budgets.shard, 1).is_some();
+            let denial = match last_copy {
+                Some(denial) if erases => Some(denial),
+                _ if has_budget => None,
+                _ => counted.and_then(Target::waits_for_group),
+            };
+            if denial.is_some() {
+                return Admission {
+                    verdict,
+                    deferral: denial,
+                    ..Admission::default()
+                };
+            }
+        }
         let allowed = counted.filter(|_| verdict.denial.is_none());
         // A lost instance can return to its ordinal before the disruption happens, and has to count from then on.
         let may_return = target.is_some_and(|Target { instance, .. }| {

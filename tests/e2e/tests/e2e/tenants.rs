@@ -182,7 +182,24 @@ async fn port_selects_its_namespace_and_members_lead_back_to_it() -> Result<()> 
     let mut default = cluster.retrying_client(0).await?;
     ensure!(default.get("owner", None).await?.count() == 0);
 
-    cli.check("namespace set a --quota 1GiB", 0, &[&addresses[0]])?;
+    cli.check("namespace set a --quota 1KiB", 0, &[&addresses[0]])?;
+    ensure!(
+        retry(async || tenant.put("large", [0; 2000], None).await)
+            .await
+            .is_err()
+    );
+    let page = |node: usize| http::get(&cluster.nodes[node].http, "/metrics").map(|(_, text)| text);
+    let first = page(0)?;
+    ensure!(first.contains("\nholdfast_namespace_request_duration_seconds_count{name=\"a\"} "));
+    ensure!(first.contains("\nholdfast_namespace_rejections_total{name=\"default\"} 0\n"));
+    ensure!(!first.contains("\nholdfast_namespace_rejections_total{name=\"a\"} 0\n"));
+    until("its leader reports its size", TIMEOUT, || async {
+        let pages = [page(0)?, page(1)?, page(2)?].concat();
+        Ok(pages
+            .contains("\nholdfast_namespace_size_bytes{name=\"a\"} ")
+            .then_some(()))
+    })
+    .await?;
     cli.check("namespace delete a --yes", 0, &[])?;
     until("the port is closed", TIMEOUT, || async {
         Ok(http::get(&addresses[0], "/health").is_err().then_some(()))

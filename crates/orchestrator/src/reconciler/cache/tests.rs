@@ -200,6 +200,7 @@ impl Leader {
             action: action::EVICT.to_owned(),
             bypassed: false,
             marks_switchover: true,
+            protects_data: true,
         }));
     }
 }

@@ -19,8 +19,8 @@ use crate::service::write::is_not_found;
 use crate::service::{Service, refused, view};
 
 const KUBERNETES_PREFIX: &str = "kubernetes:";
-/// The first version at which all controllers know `Admit::marks_switchover`.
-const MARKS_SWITCHOVERS: ClusterVersion = ClusterVersion(16);
+/// The first version at which all controllers know `Admit::marks_switchover` and `Admit::protects_data`.
+const PROTECTS_DATA: ClusterVersion = ClusterVersion(16);
 
 fn invalid(text: String) -> ServerError {
     ServerError::Invalid { text }
@@ -189,12 +189,14 @@ pub(super) async fn admit(service: &Service, request: v1::AdmitRequest) -> Resul
         initiator: kubernetes_initiator(&request)?,
         ..service.clone()
     };
+    let is_current = service.core.map().version() >= PROTECTS_DATA;
     let admit = Admit {
         instance: request.instance,
         incarnation: request.incarnation,
         action: request.action,
         bypassed: request.bypassed,
-        marks_switchover: service.core.map().version() >= MARKS_SWITCHOVERS,
+        marks_switchover: is_current,
+        protects_data: is_current,
     };
     let call = auth::current()?;
     let decided = match service.space(&request.namespace, &request.name).await {

@@ -233,6 +233,34 @@ fn admitted_deletion_counts_until_the_instance_is_ready_again() {
 }
 
 #[test]
+fn without_a_policy_a_group_loses_one_member_at_a_time_and_never_its_primarys_volume() {
+    for action in [action::EVICT, action::DELETE] {
+        let mut world = World::running(&[database(3, 1, &[])]);
+        let [primary, first, second] = world.members();
+        let denied = world.admit_action(primary, action::DELETE, true);
+        assert_eq!((denied.rule.as_str(), denied.retryable), ("last_copy", false));
+        assert!(world.admit_action(first, action, true).allowed);
+        assert!(world.admit_action(first, action, true).allowed, "a retry");
+        for (instance, action) in [(second, action), (primary, action::EVICT)] {
+            let deferred = world.admit_action(instance, action, true);
+            assert_eq!((deferred.rule.as_str(), deferred.retryable), ("group", true));
+        }
+        assert_eq!(world.group().switchover, None);
+        world.settle();
+        assert!(world.admit_action(second, action, true).allowed);
+    }
+}
+
+#[test]
+fn single_instance_can_be_evicted_but_keeps_its_volume() {
+    let mut world = World::running(&[database(1, 0, &[])]);
+    let [only] = world.members();
+    assert_eq!(world.admit_action(only, action::DELETE, true).rule, "last_copy");
+    assert!(world.admit_action(only, action::EVICT, true).allowed);
+    assert_eq!(world.admit_action(only, action::DELETE, true).rule, "last_copy");
+}
+
+#[test]
 fn admitted_eviction_is_not_a_failure() {
     // With a budget of 0, the agent leaves the restart to the planner.
     for max in [None, Some(0)] {

@@ -36,12 +36,18 @@ impl World {
 
     /// Asks to evict the current incarnation of an instance.
     pub fn admit(&mut self, instance: u64) -> Decision {
+        self.admit_action(instance, action::EVICT, false)
+    }
+
+    /// Asks for an eviction or the deletion of a volume. See [`Admit::protects_data`].
+    pub fn admit_action(&mut self, instance: u64, action: &str, protects_data: bool) -> Decision {
         let admit = Change::Admit(Admit {
             instance,
             incarnation: self.instance(instance).incarnation,
-            action: action::EVICT.to_owned(),
+            action: action.to_owned(),
             bypassed: false,
             marks_switchover: true,
+            protects_data,
         });
         let result = self.apply_body(admit.into());
         let Some(CommandResult::Decision(decision)) = result else {

@@ -194,6 +194,7 @@ fn commands() -> Vec<Command> {
             action: action::EVICT.to_owned(),
             bypassed: false,
             marks_switchover: true,
+            protects_data: true,
         })
     };
     let control = |control: PlanControl| {

@@ -82,6 +82,7 @@ fn request(instance: u64, incarnation: u64, action: &str) -> Admit {
         action: action.to_owned(),
         bypassed: false,
         marks_switchover: false,
+        protects_data: false,
     }
 }
 
