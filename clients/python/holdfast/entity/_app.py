@@ -12,12 +12,13 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from ._branches import Branches, current, watch_loop
-from ._bridge import REACTION_ITERATIONS, Bridge, Message, decode, encode, millis
+from ._bridge import Bridge, Message, decode, encode, millis
 from ._children import ContinuedAsNew
 from ._context import IDENTIFIER, Context, Supervision
 from ._errors import EntityError, ErrorKind, Rejected, fault, rejection, unwrap
 from ._pulse import pulse
 from ._structure import is_model
+from ._turns import REACTION_ITERATIONS
 from ._typed import TYPE_NAMES, codecs, is_durable, is_handler
 from ._values import Codec, attribute_codecs
 from ._zones import with_zones, zones_of

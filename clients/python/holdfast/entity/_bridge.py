@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Union
 
 from ._errors import EntityError, ErrorKind, error_of, fault
-from ._results import REACTION_ITERATIONS, Results
+from ._turns import REACTION_ITERATIONS, Results
 from ._values import to_plain
 
 #: The exit status of a command line that `holdfast` does not accept.
