@@ -98,7 +98,9 @@ impl Authorizer {
         {
             request::set_principal(&principal.subject);
         }
-        let entry = if rule.is_change && !call.arrival.demand.is_unaudited {
+        // A tenant's snapshot holds only what it can read anyway, and its entries could evict those of administrators.
+        let is_export = rule.is_read_only && grants.is_tenant();
+        let entry = if rule.is_change && !call.arrival.demand.is_unaudited && !is_export {
             Some(Box::pin(self.begin_entry(&call, &grants)).await?)
         } else {
             None

@@ -105,6 +105,11 @@ impl Grants {
             .is_ok_and(|principal| principal.kind == PrincipalKind::Controller)
     }
 
+    /// Whether the caller has the certificate of the call's namespace, and is not that namespace's root.
+    pub fn is_tenant(&self) -> bool {
+        self.is_at_home && !self.keys.is_root
+    }
+
     /// Whether the caller has a client certificate with which it may change the policy.
     pub(crate) fn is_certified_administrator(&self) -> bool {
         let permission = Permission::everywhere(Verb::Write, Resource::Access);

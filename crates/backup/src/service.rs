@@ -184,8 +184,14 @@ impl Snapshots for Service {
         &self,
         request: Request<v1::RestoreNamespaceRequest>,
     ) -> RpcResult<Self::RestoreNamespaceStream> {
-        let initiator = auth::current()?.initiator();
-        into_rpc_result(restore::restore(self, request.into_inner(), initiator))
+        let call = auth::current()?;
+        let request = request.into_inner();
+        if request.in_place {
+            let permission =
+                auth::Permission::within(auth::Verb::Delete, auth::Resource::Namespaces, &request.namespace);
+            call.require(auth::Requirement::Permission(permission)).await?;
+        }
+        into_rpc_result(restore::restore(self, request, call.initiator()))
     }
 
     async fn recover_partition(

@@ -3,7 +3,8 @@
 //! The file is a linearizable read of one point-in-time view. It is generated in small steps on the blocking
 //! pool as the client reads it. A node without a replica relays the call to one that has it.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use auth::policy::EtcdPolicy;
@@ -17,10 +18,11 @@ use machine::outcome::Empty;
 use machine::query::{QueryKind, QueryResult};
 use machine::record::Space;
 use node::{Core, KeySpace, ServerError};
+use parking_lot::Mutex;
 use proto::metadata;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
@@ -31,6 +33,10 @@ use crate::Etcd;
 
 /// Request metadata that marks a relayed call, which is never relayed again.
 const RELAYED: &str = "holdfast-relayed";
+/// Request metadata that leaves the users and roles out. A relay presents the node's certificate, which may read them.
+const KEYS_ONLY: &str = "holdfast-keys-only";
+/// Maximum number of a node's streams that the certificates of one namespace can hold.
+const STREAMS_PER_TENANT: usize = 2;
 /// Time limit for connecting to another node, and for its response to a keep-alive ping.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -38,21 +44,49 @@ type Responses = BoxStream<'static, Result<PbSnapshotResponse, Status>>;
 
 /// Limits a node's concurrent snapshot streams. Each holds buffers and keeps old tables from being deleted.
 #[derive(Clone)]
-pub(crate) struct Permits(Arc<Semaphore>);
+pub(crate) struct Permits {
+    node: Arc<Semaphore>,
+    /// By namespace id, while a stream holds one.
+    tenants: Arc<Mutex<BTreeMap<u32, Weak<Semaphore>>>>,
+}
 
 impl Default for Permits {
     fn default() -> Permits {
-        Permits(Arc::new(Semaphore::new(ETCD_SNAPSHOT_STREAMS)))
+        Permits {
+            node: Arc::new(Semaphore::new(ETCD_SNAPSHOT_STREAMS)),
+            tenants: Arc::default(),
+        }
+    }
+}
+
+impl Permits {
+    fn for_tenant(&self, space: &KeySpace) -> Result<OwnedSemaphorePermit, Status> {
+        let mut tenants = self.tenants.lock();
+        tenants.retain(|_, held| held.strong_count() > 0);
+        let held = tenants.get(&space.id.0).and_then(Weak::upgrade);
+        let own = held.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_PER_TENANT)));
+        tenants.insert(space.id.0, Arc::downgrade(&own));
+        own.try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "this node is already sending {STREAMS_PER_TENANT} snapshots of the namespace; retry later"
+            ))
+        })
     }
 }
 
 pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Responses, Status> {
-    let permit = etcd.snapshots.0.clone().try_acquire_owned().map_err(|_| {
+    let permit = etcd.snapshots.node.clone().try_acquire_owned().map_err(|_| {
         Status::resource_exhausted(format!(
             "this node is already sending {ETCD_SNAPSHOT_STREAMS} snapshots; retry later"
         ))
     })?;
-    let mut space = KeySpace::clone(&*etcd.key_space()?);
+    let caller = etcd.key_space()?;
+    let is_tenant = caller.call.check(|grants| Ok(grants.is_tenant())).await?;
+    let own_permit = is_tenant
+        .then(|| etcd.snapshots.for_tenant(&caller))
+        .transpose()?;
+    let keys_only = is_tenant || request.contains_key(KEYS_ONLY);
+    let mut space = KeySpace::clone(&caller);
     // This waits for the end of a move. The export reports any other error.
     let _ = etcd
         .core
@@ -60,12 +94,12 @@ pub(crate) async fn stream(etcd: &Etcd, request: &MetadataMap) -> Result<Respons
         .await;
     space.partition = etcd.core.locate(space.slot).partition;
     let responses = if etcd.core.is_local(space.partition) || request.contains_key(RELAYED) {
-        export(etcd, &space).await?
+        export(etcd, &space, keys_only).await?
     } else {
-        relay(&etcd.core, &space, request).await?
+        relay(&etcd.core, &space, request, keys_only).await?
     };
     let hold_permit = move |_: &_| {
-        let _ = &permit;
+        let _ = (&permit, &own_permit);
     };
     Ok(responses.inspect(hold_permit).boxed())
 }
@@ -79,7 +113,7 @@ fn namespace_query(space: &KeySpace) -> Query {
     }
 }
 
-async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
+async fn export(etcd: &Etcd, space: &KeySpace, keys_only: bool) -> Result<Responses, Status> {
     let core = &etcd.core;
     let partition = space.partition;
     let point = core.read_index(partition).await?;
@@ -104,8 +138,13 @@ async fn export(etcd: &Etcd, space: &KeySpace) -> Result<Responses, Status> {
     let policy = auth::current()?.authorizer().store().sync().await?;
     let header = etcd.header(found.revision, core.locate(space.slot), point.term);
     let blocking = core.env().blocking;
+    let auth = if keys_only {
+        Auth::default()
+    } else {
+        users_and_roles(policy.etcd(space.id.0))
+    };
     let chunks = try_unfold(
-        Export::new(Space::new(space.slot, space.id)).with_auth(users_and_roles(policy.etcd(space.id.0))),
+        Export::new(Space::new(space.slot, space.id)).with_auth(auth),
         move |mut export| {
             let view = view.clone();
             async move {
@@ -153,7 +192,12 @@ fn users_and_roles(policy: &EtcdPolicy) -> Auth {
 
 /// Makes the same call to the client address of the partition's leader. It presents the caller's token, if there is
 /// one, and otherwise this node's certificate, which is safe because the caller has already been authorized.
-async fn relay(core: &Core, space: &KeySpace, original: &MetadataMap) -> Result<Responses, Status> {
+async fn relay(
+    core: &Core,
+    space: &KeySpace,
+    original: &MetadataMap,
+    keys_only: bool,
+) -> Result<Responses, Status> {
     let partition = space.partition;
     // The read index finds the current leader, or fails with the usual error.
     core.read_index(partition).await?;
@@ -192,6 +236,11 @@ async fn relay(core: &Core, space: &KeySpace, original: &MetadataMap) -> Result<
     ] {
         let value = value.parse().expect("names and ids are printable ASCII");
         request.metadata_mut().insert(key, value);
+    }
+    if keys_only {
+        request
+            .metadata_mut()
+            .insert(KEYS_ONLY, MetadataValue::from_static("1"));
     }
     for key in ["token", metadata::AUTHORIZATION] {
         if let Some(token) = original.get(key) {

@@ -66,6 +66,12 @@ fn build_query(space: &KeySpace, kind: QueryKind) -> Query {
     }
 }
 
+/// Whether a watch repeats a read that has failed. It outlasts a restore, and then learns that its history is compacted.
+pub(crate) fn is_worth_retrying(error: &ServerError) -> bool {
+    error.is_transient()
+        || matches!(error, ServerError::Refused(refusal) if refusal.kind() == RefusalKind::Restoring)
+}
+
 fn unexpected_result() -> ServerError {
     ServerError::Internal {
         text: "the state machine returned an unexpected result for a history query".to_owned(),

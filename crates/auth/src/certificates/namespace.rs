@@ -31,6 +31,11 @@ impl CertificatesService {
             )));
         }
         let call = crate::current()?;
+        if !call.grants().is_ok_and(|grants| grants.enforced) {
+            return Err(Status::failed_precondition(
+                "authorization is off, so the certificate could use every namespace; run `holdfast auth enable` first",
+            ));
+        }
         if self
             .authorizer
             .store()

@@ -208,6 +208,11 @@ impl FetchedNamespace {
         self.copy.metadata()
     }
 
+    /// The id that the namespace has in the source.
+    pub(crate) fn id(&self) -> types::NamespaceId {
+        self.space.namespace
+    }
+
     /// The token in this restore's commands.
     pub(crate) fn token(&self) -> u64 {
         self.copy.abort().token

@@ -6,6 +6,7 @@
 use std::io;
 
 use machine::command::{Body, RestoreStep};
+use machine::outcome::CommandResult;
 use machine::record::meta::{self, ClusterMap};
 use machine::record::{Space, kv};
 use machine::{Batch, Effect, Outcome, View, ViewError};
@@ -82,9 +83,19 @@ impl Observer for UpToRevision {
             if Space::from_wire(command.slot, command.namespace) != Some(self.space) {
                 continue;
             }
-            // A namespace that is being restored has its new revision before it has its keys.
-            if matches!(&command.body, Some(Body::Restore(restore)) if !matches!(restore.step, Some(RestoreStep::Publish(_))))
-            {
+            // A namespace that is being restored has its new revision before it has its keys, and every reply carries that.
+            let leaves_revision = match &command.body {
+                _ if matches!(reply.result, Some(CommandResult::Refused(_))) => true,
+                Some(Body::Restore(restore)) => !matches!(restore.step, Some(RestoreStep::Publish(_))),
+                Some(
+                    Body::CompactStep(_)
+                    | Body::NamespaceConfigure(_)
+                    | Body::SessionOpen(_)
+                    | Body::SessionExpire(_),
+                ) => true,
+                _ => false,
+            };
+            if leaves_revision {
                 continue;
             }
             if reply.revision >= self.revision {

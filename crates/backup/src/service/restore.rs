@@ -319,7 +319,7 @@ impl RestoreCall {
             // A namespace that has been deleted is restored like a new one, with its users and secrets.
             match self.service.core().find_key_space(&self.request.namespace).await {
                 Err(ServerError::UnknownNamespace { .. }) => {}
-                found => return Ok(Stage::Replace(in_place::start(self, fetched, found?))),
+                found => return Ok(Stage::Replace(in_place::start(self, fetched, found?)?)),
             }
         }
         let space = create_target(&self.service, &self.request.new_name, fetched.settings).await?;

@@ -74,7 +74,10 @@ impl Security {
             return Ok(plaintext(Box::new(stream)));
         }
         let secured = files.accept_as(identity, stream, &[HTTP2, b"http/1.1"]).await?;
-        let has_certificate = secured.get_ref().1.peer_certificates().is_some();
+        // The certificate of a namespace is only for its keys.
+        let leaf = secured.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = leaf.and_then(|der| holdfast_tls::Certificate::parse(der));
+        let has_certificate = certificate.is_some_and(|certificate| certificate.home().is_none());
         Ok(Accepted {
             stream: Box::new(secured),
             may_read_metrics: has_certificate || !self.has_private_metrics,

@@ -95,9 +95,7 @@ impl Run {
                 let text = format!(
                     "its child has failed and would be parked first, which a parent cannot catch: {error}"
                 );
-                self.journal.lock().mismatch.get_or_insert(text);
-                self.diverged.notify_one();
-                std::future::pending::<()>().await;
+                self.park(text).await;
             }
             self.journal.lock().end(step.number, &outcome);
             outcome

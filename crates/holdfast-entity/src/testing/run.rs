@@ -160,10 +160,15 @@ impl Run {
             ..Default::default()
         };
         if let Err(mismatch) = rehearse(&*self.store.handlers, self.invocation.clone(), &recorded).await {
-            self.journal.lock().mismatch.get_or_insert(mismatch);
-            self.diverged.notify_one();
-            std::future::pending::<()>().await;
+            self.park(mismatch).await;
         }
+    }
+
+    /// Ends the run as one that a cluster would park. Does not return.
+    pub(super) async fn park(&self, reason: String) {
+        self.journal.lock().mismatch.get_or_insert(reason);
+        self.diverged.notify_one();
+        std::future::pending::<()>().await;
     }
 
     async fn retry<F: Future<Output = Outcome>>(

@@ -113,6 +113,9 @@ pub struct Args {
     /// Replace the keys of the namespace itself; needs --to, --to-revision, --at or --set
     #[arg(long, requires_all = ["namespace", "point"], conflicts_with = "new_name")]
     pub in_place: bool,
+    /// With --in-place and --set or --at, do not prompt for confirmation
+    #[arg(long, requires = "in_place")]
+    yes: bool,
     /// Show what would be restored without restoring it
     #[arg(long)]
     dry_run: bool,

@@ -8,7 +8,6 @@ use proto::v1::host_query::What;
 use service_machine::Spec;
 use service_machine::container::ResolvedImage;
 use service_machine::safety::CHECKS_EVERY_CHANGE;
-use service_machine::spec::Launch;
 
 use super::Service;
 
@@ -32,6 +31,7 @@ impl Service {
     }
 
     async fn resolve_image(&self, namespace: &str, part: &mut Spec, old: Option<&Spec>) -> Option<String> {
+        let kept_data = old.is_some_and(|old| old.volume.is_some());
         let old = old.map(|old| &old.launch);
         let Some(image) = part.launch.image().map(str::to_owned) else {
             part.launch.resolved_image = None;
@@ -40,11 +40,11 @@ impl Service {
         let same_image = old.filter(|old| old.image() == Some(&image));
         // A task and a recipe have said what they keep.
         let keeps_no_data = part.volume.is_none() && part.task.is_none() && part.launch.origin.is_none();
+        // A client that edits a stored specification, or restores one, keeps its code. So does a service from an earlier release.
+        let is_carried_over = old.is_some_and(|old| old.resolved_image == part.launch.resolved_image);
         if let Some(given) = &mut part.launch.resolved_image {
             given.refuses_volumes &= keeps_no_data;
         }
-        // A client that edits a stored specification, or restores one, keeps its code. So does a service from an earlier release.
-        let is_carried_over = old.is_some_and(|old| old.resolved_image == part.launch.resolved_image);
         let is_given = part.launch.resolved_image.is_some() && (same_image.is_some() || !is_carried_over);
         if is_given || old == Some(&part.launch) {
             return None;
@@ -62,10 +62,8 @@ impl Service {
             _ => format!("cannot resolve image {image}, so it keeps its digest: {error}"),
         });
         // An image that was accepted without this check keeps running, so that applying its file again replaces nothing.
-        let is_checked = same_image.map_or(
-            self.core.map().version() >= CHECKS_EVERY_CHANGE,
-            Launch::refuses_volumes,
-        );
+        let is_exempt = !kept_data && same_image.is_some_and(|old| !old.refuses_volumes());
+        let is_checked = !is_exempt && self.core.map().version() >= CHECKS_EVERY_CHANGE;
         part.launch.resolved_image = Some(ResolvedImage {
             digest: found.unwrap_or(known.digest),
             refuses_volumes: keeps_no_data && is_checked,

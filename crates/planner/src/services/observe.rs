@@ -7,7 +7,9 @@ use service_machine::{Cause, Instance, InstanceIntent, InstanceState, MISSING_ON
 
 use super::decision::{Decision, Field};
 use super::draft::Stage;
-use super::restarts::{count_failures, record_host_failure, schedule_restart, with_failures};
+use super::restarts::{
+    count_failures, fail_rollout, record_host_failure, relapse_limit_ms, schedule_restart, with_failures,
+};
 use super::{
     Context, Draft, Goal, ObservedInstance, ProcessStatus, disruption, election, exposure, lifecycle, place,
     replace, unknown,
@@ -313,6 +315,17 @@ fn check_timeout(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) 
     let (Some(probe), Some(_)) = (probe, election::live(context, draft, instance.id)) else {
         return Vec::new();
     };
+    if instance.state() == InstanceState::NotReady
+        && instance.was_ready
+        && let Some(limit_ms) = relapse_limit_ms(context, draft, instance)
+        && limit_ms < probe.unready_timeout_ms
+        && draft.has_elapsed(instance.since_ms, limit_ms)
+    {
+        let text = "readiness probe failed again before its version was stable";
+        let mut decisions = stop_unhealthy(context, draft, instance, Cause::Probe, text);
+        decisions.extend((!decisions.is_empty()).then(|| fail_rollout(context)));
+        return decisions;
+    }
     let too_long = "readiness probe failed for too long";
     let (limit_ms, cause, text) = match instance.state() {
         InstanceState::Starting => (

@@ -175,6 +175,20 @@ pub(super) fn count_failures(draft: &Draft<'_>, failed: &Instance, count: u32) -
     decisions
 }
 
+/// For how long an instance that was ready may fail its probe before its rollout has failed, if that rollout can return to a
+/// stable version. Restarting it again and again would take many minutes, for which its predecessor is already gone.
+pub(super) fn relapse_limit_ms(context: &Context<'_>, draft: &Draft<'_>, instance: &Instance) -> Option<u64> {
+    /// A short bake time must not turn one slow probe into a rollback.
+    const MIN_RELAPSE_MS: u64 = 10_000;
+    let rollout = draft.status.rollout.as_ref()?;
+    let update = &context.spec.update;
+    let records = context.input.records;
+    let can_return = records.stable_spec().is_some() && !records.is_proven() && !rollout.is_rollback;
+    let is_stateless = !context.is_shard() && context.spec.volume.is_none();
+    (can_return && is_stateless && update.max_failures() > 0 && rollout.includes(instance))
+        .then(|| update.bake_ms().max(MIN_RELAPSE_MS))
+}
+
 /// Makes the rollout count as failed.
 pub(super) fn fail_rollout(context: &Context<'_>) -> Decision {
     Decision::Status(StatusField::RolloutFailures(context.spec.update.max_failures()))

@@ -11,6 +11,7 @@ use types::limits;
 use super::{CreateWatch, RETRY_DELAY, StreamEnd, StreamRequest, WatchStream};
 use crate::event::EventOptions;
 use crate::index::Selector;
+use crate::source::is_worth_retrying;
 use crate::table::{UnsyncedGroup, Watch};
 
 /// etcd's `mvcc.ErrWatcherDuplicateID`.
@@ -78,7 +79,7 @@ impl WatchStream {
                     Err(ServerError::NoLeader { .. }) if require_leader => {
                         return Err(status::NO_LEADER.into());
                     }
-                    Err(error) if error.is_transient() => tokio::time::sleep(RETRY_DELAY).await,
+                    Err(error) if is_worth_retrying(&error) => tokio::time::sleep(RETRY_DELAY).await,
                     Err(error) => return Err(Status::from(error)),
                 }
             }

@@ -21,7 +21,7 @@ use super::{RETRY_DELAY, StreamEnd, WatchStream};
 use crate::event::{EncodedEvent, EncodedRevision, EventBatch, ResponsePart};
 use crate::feed::JoinResult;
 use crate::frame::WatchFrame;
-use crate::source::HistoryPage;
+use crate::source::{HistoryPage, is_worth_retrying};
 use crate::table::UnsyncedGroup;
 
 /// A chunk is flushed once it has this many responses.
@@ -234,7 +234,7 @@ impl WatchStream {
             Err(ServerError::Refused(refusal)) if refusal.kind == RefusalKind::Compacted as i32 => {
                 self.cancel_compacted(&group.tokens, refusal.detail).await
             }
-            Err(error) if error.is_transient() => {
+            Err(error) if is_worth_retrying(&error) => {
                 group.stalled = true;
                 self.unsynced.push_back(group);
                 Ok(())

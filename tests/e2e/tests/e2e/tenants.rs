@@ -113,8 +113,11 @@ async fn certificate_selects_its_namespace_and_allows_nothing_else() -> Result<(
     };
     ensure!(metrics(cluster.admin())? && !metrics(&a.identity())?);
 
+    let mut root = cluster.admin().etcd(&cluster, 0, "a").await?;
+    root.user_add("hidden-user", "secret", None).await?;
     let file = cluster.tls_dir().join("a.db");
     a.check(&format!("snapshot save {}", file.display()), true, "saved")?;
+    ensure!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains("hidden-user"));
     cli.check(&format!("restore --from {} --as copy", file.display()), 0, &[])?;
     Tenant::issue(&cli, "copy", "copy")?.check("get owner", true, "ann")?;
 

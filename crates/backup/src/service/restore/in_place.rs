@@ -44,7 +44,18 @@ pub(super) fn validate(request: &v1::RestoreNamespaceRequest) -> Result<(), Serv
     })
 }
 
-pub(super) fn start(call: &RestoreCall, fetched: FetchedNamespace, space: KeySpace) -> Replacement {
+pub(super) fn start(
+    call: &RestoreCall,
+    fetched: FetchedNamespace,
+    space: KeySpace,
+) -> Result<Replacement, Status> {
+    if call.progress.cluster_id == call.service.core().cluster_id().0 && fetched.id() != space.id {
+        // Its credentials may belong to another tenant.
+        return Err(Status::failed_precondition(format!(
+            "at that point, the name {} belonged to a namespace that has since been deleted; restore that under a new name",
+            space.name
+        )));
+    }
     let (progress, keys_written) = watch::channel(0);
     let core = call.service.core().clone();
     let snapshotter = call.snapshotter.clone();
@@ -60,7 +71,7 @@ pub(super) fn start(call: &RestoreCall, fetched: FetchedNamespace, space: KeySpa
         }
         replaced
     });
-    Replacement { task, keys_written }
+    Ok(Replacement { task, keys_written })
 }
 
 impl Replacement {
@@ -90,13 +101,14 @@ async fn replace(
     space: &KeySpace,
     keys_written: &watch::Sender<u64>,
 ) -> Result<i64, Status> {
-    let was_open = cluster::namespace_stats(core, space).await.is_ok();
+    // Only the log archive has the revision that is replaced.
+    let can_undo = fetched.source.time_ms().is_some() && cluster::namespace_stats(core, space).await.is_ok();
     let revision = erase(core, space, fetched.token()).await?;
     while let Some((rest, keys)) = write_step(core, snapshotter, fetched, space).await? {
         keys_written.send_modify(|written| *written += keys);
         fetched = rest;
     }
-    Ok(if was_open { revision } else { 0 })
+    Ok(if can_undo { revision } else { 0 })
 }
 
 /// Closes and empties the key space, and returns its last revision.

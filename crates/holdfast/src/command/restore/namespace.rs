@@ -3,6 +3,7 @@
 
 use super::super::Session;
 use super::{Args, replayed};
+use crate::command::confirm::confirm;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, cell, count, date, size, time};
 use crate::progress::View;
@@ -22,7 +23,16 @@ struct Done {
 
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
+    let is_confirmed = args.yes || args.dry_run;
     let request = request(args)?;
+    // A time or a revision needs the log archive, from which the restore can be undone.
+    if request.in_place && !is_confirmed && request.to_ms == 0 && request.to_revision == 0 {
+        let name = &request.namespace;
+        confirm(
+            &format!("namespace {name} will lose its writes since that set"),
+            name,
+        )?;
+    }
     let namespace = request.namespace.clone();
     let in_place = request.in_place;
     let new_name = if in_place {

@@ -183,6 +183,24 @@ fn rollout_is_rolled_back_after_max_failures_or_cancellation() {
     check(0, &other, None);
 }
 
+#[test]
+fn target_that_fails_its_probe_for_the_bake_time_is_rolled_back_at_once() {
+    for (unready_ms, last_good, is_rolled_back) in [(19_999, 1, false), (20_000, 1, true), (20_000, 0, false)]
+    {
+        let mut scene = mid_rollout(Mode::Rolling, &[], &[NotReady]);
+        let spec = scene.spec();
+        spec.update.bake_ms = Some(20_000);
+        spec.update.max_failures = Some(3);
+        spec.launch.probe.get_or_insert_default().unready_timeout_ms = 180_000;
+        scene.records.service.status.last_good = last_good;
+        scene.records.instances[0].was_ready = true;
+        scene.report(1, crate::services::ProcessStatus::Running { ready: false });
+        scene.now_ms = NOW_MS + unready_ms;
+        let failures = status(&scene).rollout.map(|rollout| rollout.failures);
+        assert_eq!(failures == Some(3), is_rolled_back, "{unready_ms} {last_good}");
+    }
+}
+
 /// Returns the instance states after one step of a rolling update with three desired instances and the given
 /// `max_unavailable` and `max_surge`.
 fn rolling_step(
