@@ -23,7 +23,7 @@ SEEDS = int(os.environ.get("HANDLER_SEEDS", "200"))
 CONCURRENT_HANDLERS = 200
 # Longer than a handler stays in memory.
 PAUSE = 1.1
-REFUSALS = "other inputs|inside a timeout|have changed|is not recorded"
+REFUSALS = "other inputs|(inside|or) a timeout|have changed|is not recorded"
 logging.getLogger("asyncio").disabled = True
 
 app = App()

@@ -91,7 +91,7 @@ def observations():
         value, ordinary = Codec(annotation).load(plain), msgspec.convert(plain, annotation)
         assert value == ordinary, (value, ordinary)
         seen += [repr(value), encode(value), encode(ordinary)]
-    instance, _ = _Type(Payroll, {"name": "payroll", "schema": 1}, None).load({"state": None})
+    instance, *_ = _Type(Payroll, {"name": "payroll", "schema": 1}, None).load({"state": None})
     staff = instance.staff
     staff.update(words(rng))
     derived = [staff, staff | {"a", "b"}, {"a", "b", "c"} - staff, staff.copy(), staff.union(words(rng))]

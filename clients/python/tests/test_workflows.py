@@ -226,24 +226,37 @@ class Chat:
 class Race:
     @durable
     async def bill(self, ctx):
-        paid = asyncio.ensure_future(ctx.sleep(3 * PAUSE))
+        paid = asyncio.ensure_future(ctx.wait_for("paid"))
         due = asyncio.ensure_future(ctx.sleep(PAUSE))
         done, _ = await asyncio.wait([paid, due], return_when=asyncio.FIRST_COMPLETED)
         is_late = paid not in done
+        effects.append("decided")
         await paid
         return await ctx.run("bill", abs, 110 if is_late else 100)
 
     @durable
     async def first_of_three(self, ctx):
-        runs = [asyncio.ensure_future(ctx.run("work", asyncio.sleep, time)) for time in (0.9, 0.1, 0.91)]
+        decided = asyncio.Event()
+
+        async def work(number):
+            if number != 1:
+                await decided.wait()
+
+        runs = [asyncio.ensure_future(ctx.run(f"work-{number}", work, number)) for number in range(3)]
         done, _ = await asyncio.wait(runs, return_when=asyncio.FIRST_COMPLETED)
+        decided.set()
         await asyncio.gather(*runs)
         await ctx.sleep(PAUSE)
         return [run in done for run in runs]
 
     @durable
+    async def nap(self, ctx):
+        await ctx.sleep(2 * PAUSE)
+        return "rested"
+
+    @durable
     async def await_twice(self, ctx):
-        child = await ctx.start(f"race/{ctx.id}-child", "bill")
+        child = await ctx.start(f"race/{ctx.id}-child", "nap")
         first = asyncio.ensure_future(child.result())
         await ctx.run("pause", asyncio.sleep, 0.1)
         second = asyncio.ensure_future(child.result())
@@ -470,11 +483,17 @@ class ClusterTest(Scenarios, ClusterCase):
         self.assertEqual(Gauge.most, 2)
 
     async def test_a_race_has_the_same_winner_in_each_replay(self):
-        results = await asyncio.gather(self.finish("race/a", "bill"), self.finish("race/b", "first_of_three"))
-        self.assertEqual(results, [110, [False, True, False]])
+        async def waits_only_for_the_payment():
+            return effects and self.client.get_entity(self.name, "race/a").running.invocation.waiting
+
+        await self.entities.send("race/a", "bill", request_id="r")
+        await until(waits_only_for_the_payment)
+        await self.entities.signal("race/a", "paid")
+        self.assertEqual(await self.entities.result("race/a", "r"), 110)
+        self.assertEqual(await self.finish("race/b", "first_of_three"), [False, True, False])
 
     async def test_two_branches_can_wait_for_one_child(self):
-        self.assertEqual(await self.finish("race/a", "await_twice"), 110)
+        self.assertEqual(await self.finish("race/a", "await_twice"), "rested")
 
     async def test_a_message_that_is_not_valid_fails_its_handler(self):
         async def is_parked():

@@ -34,7 +34,7 @@ pub(super) fn validate(request: &v1::RestoreNamespaceRequest) -> Result<(), Serv
         "only a namespace can be restored in place; restore a service under a new name"
     } else if !request.new_name.is_empty() {
         "in_place excludes new_name"
-    } else if !has_point {
+    } else if !has_point && !request.dry_run {
         "a restore in place needs a time, a revision or a set"
     } else {
         return Ok(());

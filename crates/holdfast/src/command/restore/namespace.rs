@@ -23,15 +23,11 @@ struct Done {
 
 /// Runs the command.
 pub async fn run(session: Session, args: Args) -> Result {
-    let is_confirmed = args.yes || args.dry_run;
-    let request = request(args)?;
+    let is_confirmed = args.yes;
+    let mut request = request(args)?;
     // A time or a revision needs the log archive, from which the restore can be undone.
-    if request.in_place && !is_confirmed && request.to_ms == 0 && request.to_revision == 0 {
-        let name = &request.namespace;
-        confirm(
-            &format!("namespace {name} will lose its writes since that set"),
-            name,
-        )?;
+    if request.in_place && !request.dry_run && request.to_ms == 0 && request.to_revision == 0 {
+        request.set = confirm_set(&session, &request, is_confirmed).await?;
     }
     let namespace = request.namespace.clone();
     let in_place = request.in_place;
@@ -82,6 +78,22 @@ fn request(args: Args) -> Result<v1::RestoreNamespaceRequest> {
         dry_run: args.dry_run,
         in_place: args.in_place,
     })
+}
+
+/// Returns the number of the set that a restore in place would use, once the user has agreed to it.
+async fn confirm_set(session: &Session, request: &v1::RestoreNamespaceRequest, is_confirmed: bool) -> Result<u64> {
+    let preview = v1::RestoreNamespaceRequest {
+        dry_run: true,
+        ..request.clone()
+    };
+    let mut stream = session.call(session.cluster.restore_namespace(preview)).await?;
+    let found = stream.next().await?.unwrap_or_default();
+    if !is_confirmed {
+        let name = &request.namespace;
+        let taken = date(found.taken_ms);
+        confirm(&format!("namespace {name} will lose its writes since {taken} UTC"), name)?;
+    }
+    Ok(found.set)
 }
 
 /// Shows progress and returns the final status.

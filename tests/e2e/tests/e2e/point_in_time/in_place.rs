@@ -46,7 +46,7 @@ async fn namespace_returns_to_a_time_and_its_watchers_must_list_again() -> Resul
     ensure!(keys(&cluster, "team-a").await? == "later");
     cli.check("namespace list", 0, &["1.0 GiB"])?;
 
-    cli.check(&format!("{restore} --set 1"), 2, &["--yes"])?;
+    cli.check(&format!("{restore} --set latest"), 2, &["--yes"])?;
     cli.check("namespace delete team-a --yes", 0, &[])?;
     cli.check("namespace create team-a", 0, &[])?;
     cli.check(&format!("{restore} --to {time}"), 1, &["has since been deleted"])?;
