@@ -274,6 +274,12 @@ impl Call {
 
     /// Audits a denial and returns its status.
     pub fn deny(&self, denial: &Denial) -> Status {
+        let certificate = self.arrival.client.certificate.as_deref();
+        if certificate
+            .is_some_and(|certificate| self.authorizer.store().policy().revocations.covers(certificate))
+        {
+            self.arrival.client.outdated.cancel();
+        }
         if !matches!(denial, Denial::Undecided(_)) {
             self.authorizer.audit.denied(AuditRecord {
                 outcome: AuditOutcome::Denied as i32,

@@ -169,6 +169,10 @@ impl Authorizer {
         headers: &HeaderMap,
     ) -> Result<(), Status> {
         let name = request::namespace()?;
+        let client = &arrival.client;
+        if client.namespace_port != 0 && client.namespace.as_ref().is_some_and(|own| *own != *name) {
+            return Err(node::status::PERMISSION_DENIED.status("this port serves another namespace"));
+        }
         let core = self.store.core();
         let mut found = match core.key_space(&name) {
             Err(ServerError::UnknownNamespace { .. }) => Box::pin(core.find_key_space(&name)).await,
@@ -182,6 +186,7 @@ impl Authorizer {
                 found = core.key_space(&name);
             }
             if found.as_ref().is_ok_and(|space| !home.is(&name, space.id.0)) {
+                arrival.client.outdated.cancel();
                 return Err(Status::not_found(format!(
                     "the namespace '{name}' of this certificate has been deleted; the one that now has the name needs its \
                      own `holdfast namespace credentials`"

@@ -15,6 +15,19 @@ use crate::config::{Config, InvalidSetting, TlsMode};
 const HEALTH_PATHS: [&str; 2] = ["/livez", "/readyz"];
 /// What `tls.private_metrics` reserves for clients with a certificate.
 const INTERNAL_PATHS: [&str; 2] = ["/metrics", "/grpc.reflection."];
+/// The etcd API, over gRPC and HTTP.
+const ETCD_PATHS: [&str; 10] = [
+    "/etcdserverpb.",
+    "/v3lockpb.",
+    "/v3electionpb.",
+    "/grpc.health.",
+    "/v3/",
+    "/v3beta/",
+    "/version",
+    "/health",
+    "/livez",
+    "/readyz",
+];
 /// The methods with which a client obtains a certificate.
 const ENROLMENT_PATH: &str = "/holdfast.v1.Certificates/";
 
@@ -66,6 +79,10 @@ impl Config {
 pub(crate) enum Access {
     Everything,
     WithoutInternals,
+    /// The connection has arrived on a namespace's port.
+    Etcd,
+    /// The client has the certificate of a namespace. The metrics describe all of them.
+    Tenant,
     /// The client lacks a required certificate, and may only obtain one.
     Enrolment,
     HealthChecks {
@@ -83,6 +100,11 @@ impl Access {
                 .iter()
                 .any(|prefix| path.starts_with(prefix))
                 .then_some(NEEDS_CERTIFICATE),
+            Access::Etcd => (!ETCD_PATHS.iter().any(|prefix| path.starts_with(prefix)))
+                .then_some("the port of a namespace serves only the etcd API\n"),
+            Access::Tenant => Access::WithoutInternals
+                .refusal(path)
+                .and(Some("the certificate of a namespace is only for its keys\n")),
             Access::Enrolment => (!path.starts_with(ENROLMENT_PATH)).then_some(NEEDS_CERTIFICATE),
             Access::HealthChecks { with_metrics: true } if path == "/metrics" => None,
             Access::HealthChecks { .. } => (!HEALTH_PATHS.contains(&path)).then_some(

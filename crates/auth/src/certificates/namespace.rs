@@ -44,7 +44,7 @@ impl CertificatesService {
             .contains(&format!("user:{name}"))
         {
             return Err(Status::failed_precondition(format!(
-                "user:{name} is revoked, which would cover a new certificate too"
+                "user:{name} is revoked, which would cover a new certificate too; see `holdfast auth unrevoke`"
             )));
         }
         let home = Home {

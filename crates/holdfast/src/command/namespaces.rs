@@ -27,7 +27,7 @@ Examples:
   holdfast namespace credentials team-a --dir team-a    a certificate for its etcd clients
   holdfast namespace delete team-a                      delete it with all its keys
 
-An etcd request goes to the namespace in its metadata `holdfast-namespace`, else to that of its port, else to that of its
+An etcd request goes to the namespace of its port, else to that in its metadata `holdfast-namespace`, else to that of its
 certificate, else to `default`.")]
 pub struct Args {
     #[command(subcommand)]

@@ -30,6 +30,9 @@ pub struct ClientInfo {
     pub namespace_port: u32,
     /// Cancelled when the connection is about to close. Streams must then end with a status that clients retry.
     pub closing: CancellationToken,
+    /// Cancel it to close a connection with a namespace's certificate. The client then reads its files again, which may have
+    /// been renewed.
+    pub outdated: CancellationToken,
 }
 
 /// A connection that may be served.
@@ -89,12 +92,16 @@ impl Acceptor {
         let caller = Caller {
             address: &accepted.client.address,
             is_encrypted: accepted.is_encrypted,
-            // The metrics describe all namespaces, so the certificate of one does not count.
-            has_certificate: certificate.is_some_and(|certificate| certificate.home().is_none()),
+            has_certificate: certificate.is_some(),
         };
-        match self.port {
+        let access = match self.port {
             Port::Http => self.node.exposure.on_http_port(&caller),
+            _ if accepted.client.namespace_port != 0 => Access::Etcd,
             _ => self.node.exposure.on_client_port(&caller),
+        };
+        match access {
+            Access::Everything if certificate.and_then(Certificate::home).is_some() => Access::Tenant,
+            access => access,
         }
     }
 
@@ -147,8 +154,12 @@ impl Acceptor {
         let home = certificate.home().map(|home| HeaderValue::from_str(home.name));
         accepted.client.namespace = home.transpose().map_err(io::Error::other)?;
         accepted.client.certificate = Some(certificate.clone());
+        let outdated = accepted.client.outdated.clone();
         let stale = async move {
             tokio::select! {
+                () = outdated.cancelled(), if certificate.home().is_some() => {
+                    tracing::debug!(%remote, name, "closing a connection whose certificate has been revoked or replaced");
+                }
                 error = node.until_invalid(&chain, generation, || files.verify_client(&chain)) => {
                     tracing::info!(%remote, name, %error, "closing a connection whose certificate is no longer valid");
                 }

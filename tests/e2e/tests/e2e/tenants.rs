@@ -6,9 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::cli::Cli;
 use e2e::cluster::free_base_port;
+use e2e::raw::RawClient;
 use e2e::secure::{self, Identity};
 use e2e::tool::tool;
 use e2e::{Cluster, etcd, http, retry, until};
+use etcd_client::proto::{PbRangeRequest, PbRangeResponse};
 use holdfast_tls::TlsFiles;
 use serde_json::Value;
 
@@ -71,7 +73,7 @@ impl Tenant {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_selects_its_namespace_and_allows_nothing_else() -> Result<()> {
-    let mut cluster = secure::prepare(Cluster::empty(None)?, &["tls.private_metrics=true"])?;
+    let mut cluster = secure::prepare(Cluster::empty(None)?, &[])?;
     let setting = format!("tls.ca_key={}", cluster.tls_dir().join("ca.key").display());
     cluster.settings.push(setting);
     let cluster = cluster.bootstrap(1, 1).await?;
@@ -122,10 +124,18 @@ async fn certificate_selects_its_namespace_and_allows_nothing_else() -> Result<(
     Tenant::issue(&cli, "copy", "copy")?.check("get owner", true, "ann")?;
 
     let second = Tenant::issue(&cli, "a", "second")?;
+    let running = second.identity().etcd(&cluster, 0, "a").await?;
     cli.check(&format!("auth revoke serial:{}", a.text("serial")), 0, &[])?;
     ensure!(!a.etcdctl("get owner")?.0);
     second.check("get owner", true, "ann")?;
-    Tenant::issue(&cli, "a", "a")?.check("get owner", true, "ann")?;
+    Tenant::issue(&cli, "a", "second")?.check("get owner", true, "ann")?;
+    cli.check(&format!("auth revoke serial:{}", second.text("serial")), 0, &[])?;
+    until(
+        "a running client has reconnected with its renewed files",
+        TIMEOUT,
+        || async { Ok(Some(running.clone().get("owner", None).await?)) },
+    )
+    .await?;
 
     cli.check("namespace delete b --yes", 0, &[])?;
     b.check("put owner bob", false, "namespace 'b' does not exist")?;
@@ -182,6 +192,14 @@ async fn port_selects_its_namespace_and_members_lead_back_to_it() -> Result<()> 
             "{url}"
         );
     }
+    Cli::new(&addresses[0])?.check("namespace list", 1, &[])?;
+    let mut raw = RawClient::connect(&addresses[0]).await?;
+    let request = PbRangeRequest {
+        key: "owner".into(),
+        ..Default::default()
+    };
+    let other: Result<PbRangeResponse, _> = raw.call_in(Some("b"), "/etcdserverpb.KV/Range", request).await;
+    ensure!(other.is_err_and(|status| status.code() == tonic::Code::PermissionDenied));
     let mut default = cluster.retrying_client(0).await?;
     ensure!(default.get("owner", None).await?.count() == 0);
 

@@ -81,7 +81,11 @@ fn request(args: Args) -> Result<v1::RestoreNamespaceRequest> {
 }
 
 /// Returns the number of the set that a restore in place would use, once the user has agreed to it.
-async fn confirm_set(session: &Session, request: &v1::RestoreNamespaceRequest, is_confirmed: bool) -> Result<u64> {
+async fn confirm_set(
+    session: &Session,
+    request: &v1::RestoreNamespaceRequest,
+    is_confirmed: bool,
+) -> Result<u64> {
     let preview = v1::RestoreNamespaceRequest {
         dry_run: true,
         ..request.clone()
@@ -91,7 +95,10 @@ async fn confirm_set(session: &Session, request: &v1::RestoreNamespaceRequest, i
     if !is_confirmed {
         let name = &request.namespace;
         let taken = date(found.taken_ms);
-        confirm(&format!("namespace {name} will lose its writes since {taken} UTC"), name)?;
+        confirm(
+            &format!("namespace {name} will lose its writes since {taken} UTC"),
+            name,
+        )?;
     }
     Ok(found.set)
 }
@@ -102,10 +109,15 @@ async fn follow(
     request: v1::RestoreNamespaceRequest,
     view: &View,
 ) -> Result<v1::NamespaceRestore> {
+    let hint = if request.in_place {
+        "if `holdfast namespace` shows it as restoring, it rejects its clients until you run this command again"
+    } else {
+        "check the result with `holdfast namespace` or `holdfast service list`; a retry starts from scratch"
+    };
     let started = session.call(session.cluster.restore_namespace(request)).await;
     let mut stream = started?;
     let mut last = v1::NamespaceRestore::default();
-    while let Some(status) = stream.next().await.map_err(stream_failure)? {
+    while let Some(status) = stream.next().await.map_err(|error| stream_failure(error, hint))? {
         // Without a terminal, print only state changes: there can be thousands of steps.
         if matches!(view, View::Bar(_)) || status.state != last.state {
             view.step(&progress(&status));
@@ -115,16 +127,10 @@ async fn follow(
     Ok(last)
 }
 
-fn stream_failure(error: holdfast_client::Error) -> Failure {
+fn stream_failure(error: holdfast_client::Error, hint: &str) -> Failure {
     let unclear = error.kind == holdfast_client::ErrorKind::Unknown;
     let failure = Failure::from(error);
-    if unclear {
-        failure.with_hint(
-            "check the result with `holdfast namespace` or `holdfast service list`; a retry starts from scratch",
-        )
-    } else {
-        failure
-    }
+    if unclear { failure.with_hint(hint) } else { failure }
 }
 
 /// The progress of the current phase, in percent.
