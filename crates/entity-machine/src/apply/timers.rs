@@ -1,6 +1,6 @@
 //! Keeps periodic work alive when its handler uses up its attempts.
 //!
-//! A handler that sets its own timer again would end for good if that timer stayed parked, so a parked timer is retried without
+//! A handler that sets its own timer again would never run again if that timer stayed parked, so a parked timer is retried without
 //! an operator. A schedule sets its next timer itself, so one of its runs ends as failed, and does not block the next.
 
 use machine::record::encode;

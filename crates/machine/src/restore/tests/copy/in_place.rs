@@ -54,10 +54,16 @@ proptest! {
                 machine.execute(Body::Restore(delayed.clone()));
             }
         }
-        prop_assert_eq!(records(&machine, SPACE), copied(&wanted));
+        // The source's log has history, which no restore copies.
+        let without_log = |mut all: Vec<(Kind, _)>| {
+            all.retain(|(kind, _)| *kind != Kind::Log);
+            all
+        };
+        prop_assert_eq!(without_log(records(&machine, SPACE)), without_log(copied(&wanted)));
         prop_assert_eq!(records(&machine, TARGET), neighbour);
         let restored = kv::namespace(&machine.view, SPACE).expect("memory never fails");
         prop_assert!(restored.compact_revision > revision);
+        prop_assert_eq!(restored.total_bytes, restored.live_bytes);
         prop_assert_eq!(machine.put("next", "v"), restored.revision + 1);
     }
 }
