@@ -26,6 +26,7 @@ command = ["sleep", "60"]
 ports.http = 0
 traffic = { host_names = ["shop.example.test"], certificate = "shop-tls" }
 "#;
+    cli.check("namespace host-names default --allow shop.example.test", 0, &[])?;
     cli.write("shop.toml", file)?;
     cli.check("service apply shop.toml", 0, &[])?;
     let client = cluster.admin().client(&cluster)?;

@@ -8,7 +8,6 @@ use e2e::cli::Cli;
 use e2e::cluster::free_base_port;
 use e2e::raw::RawClient;
 use e2e::secure::{self, Identity};
-use e2e::tool::tool;
 use e2e::{Cluster, etcd, http, retry, until};
 use etcd_client::proto::{PbRangeRequest, PbRangeResponse};
 use holdfast_tls::TlsFiles;
@@ -40,7 +39,7 @@ impl Tenant {
     /// Returns whether the command succeeds, and all that it prints.
     fn etcdctl(&self, line: &str) -> Result<(bool, String)> {
         let endpoint = self.0["endpoints"][0].as_str().context("no endpoint")?;
-        let output = Command::new(tool("etcdctl")?)
+        let output = Command::new("etcdctl")
             .args([
                 "--endpoints",
                 &format!("https://{endpoint}"),
@@ -101,7 +100,7 @@ async fn certificate_selects_its_namespace_and_allows_nothing_else() -> Result<(
     }
     let metrics = |identity: &Identity| {
         let TlsFiles { ca, cert, key } = identity.tls.clone().unwrap_or_default();
-        let mut curl = Command::new(tool("curl")?);
+        let mut curl = Command::new("curl");
         curl.args([
             "--noproxy",
             "*",
